@@ -68,8 +68,7 @@ pub fn recovery(advice: &RecoveryAdvice) -> String {
     if let Some(into) = recovered_as {
         return format!(
             "This cluster has already been recovered as cluster {into:.8}; do not recover it again. \
-             To move this node's data to backup/clusters and rejoin, run on this node: \
-             `quorate merge --into {into:.8} --data DIR`"
+             This node is about to follow, or to stop and say why"
         );
     }
     let condition = if !damaged.is_empty() {

@@ -29,7 +29,7 @@ pub(crate) enum Failure {
     /// The write was applied, but not as requested (on too few copies). It must not be retried.
     #[error("{0}")]
     UnderReplicated(String),
-    /// The data directory was restored from an older state or cloned.
+    /// The data directory was restored from an older state or cloned, or its cluster was replaced.
     #[error("{0}")]
     StaleDisk(String),
     /// The data directory is locked, full or unreadable.
@@ -64,7 +64,7 @@ Exit codes:
   3    no running node found
   4    no quorum; nothing was changed
   5    outcome unknown, or applied on too few copies; check before retrying
-  6    StaleDisk: the data directory is outdated or cloned (see new-identity)
+  6    the data directory is outdated or cloned, or its cluster was replaced (see new-identity)
   7    the data directory is unusable: locked, full, not writable or corrupt
   8    the node stopped, but no quorum recorded its departure
   9    the node stopped because an operator removed it from the cluster

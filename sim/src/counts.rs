@@ -84,6 +84,8 @@ counts! {
     ServersLost = "servers-lost",
     /// An operator ran an unsafe recovery after a loss of quorum.
     Recoveries = "recoveries",
+    /// A server stopped for good, because it met the cluster that had replaced its own.
+    ServersReplaced = "servers-replaced",
     /// A disk stopped accepting writes.
     DiskFailures = "disk-failures",
     /// An operator command was issued.

@@ -163,7 +163,7 @@ pub enum RecoveryError {
     )]
     SourceRemoved(String),
     /// A peer belongs to the successor of this cluster.
-    #[error("this cluster has already been recovered; `quorate status` shows how to rejoin")]
+    #[error("this cluster has already been recovered; this server is about to follow")]
     AlreadyRecovered,
     /// The request names a shard that does not exist.
     #[error("there is no database or shard '{0}'; see `quorate db list`")]

@@ -108,9 +108,7 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
 fn full_id(prefix: &str, view: &StatusView) -> Result<String, Failure> {
     let matches =
         |id: &&String| prefix.len() >= SHORT_ID && id.starts_with(&prefix.to_ascii_lowercase());
-    let successor =
-        view.no_quorum.as_ref().and_then(|lost| lost.advice.as_ref()?.recovered_as.as_ref());
-    view.split_with.iter().chain(successor).find(matches).cloned().ok_or_else(|| {
+    view.split_with.iter().find(matches).cloned().ok_or_else(|| {
         let problem = match view.cluster.as_ref().filter(matches) {
             Some(_) => "is already a member of",
             None => "reports no SPLIT with",
@@ -136,10 +134,6 @@ fn pending_step(
         || !has_joined(&current.name)
     {
         return Ok(Some(format!("{} has not joined the other cluster", current.name)));
-    }
-    // Without a quorum, only the node that received the request moves, and nothing is imported.
-    if before.no_quorum.is_some() {
-        return Ok(None);
     }
     let mut peers = before.servers.iter().filter(|server| server.status == ServerHealth::Online);
     if let Some(peer) = peers.find(|peer| !has_joined(&peer.name)) {

@@ -1,7 +1,7 @@
 //! The requirements for a run that has exceeded its fault budget: every server says what does
 //! not work, reports no outage where there is none, and gives no harmful advice.
 
-use quorate_core::configuration::ShardRef;
+use quorate_core::configuration::{Absorption, ShardRef};
 use quorate_core::node::{Blocked, Cause, Condition, ShardName, StuckShard, Subject};
 use quorate_core::{ClusterId, Standing};
 
@@ -33,6 +33,7 @@ pub(crate) fn check(
     for servers in observation.groups.values() {
         for server in servers {
             let RunningServer { host, status, .. } = server;
+            check_not_replaced(servers, server).map_err(|problem| (problem, None))?;
             let conditions = &status.conditions;
             let unnamed =
                 |outage: String| format!("{outage}, but host {host} reports only {conditions:?}");
@@ -56,6 +57,26 @@ pub(crate) fn check(
         }
     }
     Ok(())
+}
+
+/// Checks that `server` does not keep its databases in service beside a former fellow whose cluster has
+/// replaced its own.
+fn check_not_replaced(
+    servers: &[RunningServer<'_>],
+    server: &RunningServer<'_>,
+) -> Result<(), String> {
+    let Some(own) = &server.status.configuration else { return Ok(()) };
+    let has_replaced = |other: &&RunningServer<'_>| {
+        let record =
+            other.status.configuration.as_ref().and_then(|it| it.absorbed.get(&own.cluster));
+        record == Some(&Absorption::Abandoned) && own.servers.contains_key(&other.id())
+    };
+    match servers.iter().find(has_replaced) {
+        Some(other) if !own.databases.is_empty() => {
+            Err(format!("host {} runs beside its successor on host {}", server.host, other.host))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Whether `condition` says that `server` as a whole does not serve writes.

@@ -218,7 +218,7 @@ impl World {
         }
     }
 
-    fn start_afresh(&mut self, host: usize) {
+    pub(super) fn start_afresh(&mut self, host: usize) {
         if let Some(dir) = self.hosts[host].dir {
             self.disks.get_mut(dir).retire();
         }

@@ -368,6 +368,7 @@ impl World {
                 self.enter_successor(host, dir, &snapshot)?;
                 self.start_in(host, 1, 500);
             }
+            StopReason::Replaced { .. } => self.on_replaced(host, dir)?,
             StopReason::NewerRelease => self.on_release_refused(host)?,
             StopReason::StorageFailed(_) => {}
         }

@@ -249,6 +249,17 @@ impl World {
         Ok(())
     }
 
+    /// Acts as the driver and the operator of a node that has met the successor of its cluster. Reports
+    /// `replaced-without-recovery` if there is none.
+    pub(super) fn on_replaced(&mut self, host: usize, dir: DirId) -> CheckResult {
+        let cluster = self.disks.get(dir).written_log.cluster;
+        let is_abandoned = cluster.is_some_and(|it| self.checks.is_abandoned(it));
+        ensure(is_abandoned, "replaced-without-recovery", || format!("host {host}, {cluster:?}"))?;
+        self.counts.add(Count::ServersReplaced);
+        self.start_afresh(host);
+        Ok(())
+    }
+
     /// What a recovery has yet to do. If nothing but the disaster has exceeded the budget, that includes
     /// giving each recovered shard its voters back.
     pub(super) fn unfinished_recovery(&self) -> Option<String> {

@@ -168,6 +168,11 @@ pub enum StopReason {
     /// cluster, and start the node again with the same id.
     #[error("the cluster has been recovered under a new id")]
     Recovered { snapshot: Box<crate::raft::Snapshot> },
+    /// A recovery has replaced the cluster by the one named `by`, without this node. The two would
+    /// acknowledge conflicting writes, so the driver must record that in the data directory, and
+    /// never start it in this group again: it may not meet the other cluster a second time.
+    #[error("this server's cluster has been recovered as cluster {by}, without this server")]
+    Replaced { by: ClusterId },
     /// An operator removed the server. If restarted, it requests to join again.
     #[error("an operator removed this server from the cluster")]
     Removed,
@@ -190,9 +195,11 @@ impl StopReason {
             Dissolved { .. } => Transition::Merged,
             Rejoining { .. } => Transition::Damaged,
             Recovered { .. } => Transition::Recovered,
-            StaleDisk(_) | CommittedEntryLost { .. } | StorageFailed(_) | NewerRelease => {
-                Transition::Failed
-            }
+            StaleDisk(_)
+            | CommittedEntryLost { .. }
+            | Replaced { .. }
+            | StorageFailed(_)
+            | NewerRelease => Transition::Failed,
         }
     }
 }

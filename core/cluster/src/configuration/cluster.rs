@@ -70,8 +70,8 @@ pub enum Absorption {
     Offered,
     /// The other cluster has committed its dissolution. The record lets its stragglers follow.
     Done,
-    /// This cluster was created from the other by a recovery. The other's servers may
-    /// follow if they hold no database.
+    /// This cluster was created from the other by a recovery. The other's servers follow if they
+    /// hold no database, and otherwise stop.
     Abandoned,
 }
 

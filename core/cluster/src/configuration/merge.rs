@@ -9,6 +9,11 @@ use super::{
     Shard, placement,
 };
 use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
+use crate::version::ClusterVersion;
+
+/// How many records of earlier recoveries a recovery keeps. They cannot be evicted, so this leaves
+/// room for offers.
+const ABANDONED_MAX: usize = Configuration::ABSORBED_MAX / 2;
 
 pub(super) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<Applied, Rejection> {
     if cluster == config.cluster || config.absorbed.contains_key(&cluster) {
@@ -116,8 +121,13 @@ pub(super) fn recover(
     placement::reconcile(config);
     resume_last_copies(config);
     // Keep only the records with a reservation, because their sources may have dissolved already.
-    // Record the old cluster as abandoned, so that its servers without databases can follow.
-    config.absorbed.retain(|cluster, _| config.reservations.contains_key(cluster));
+    // Record the old cluster as abandoned, so that its servers stop or follow. The same goes for those
+    // of earlier recoveries. Test: `server_stops_beside_the_successor_of_its_successor`.
+    let has_gate = config.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
+    let earlier =
+        config.absorbed.iter().filter(|(_, it)| has_gate && **it == Absorption::Abandoned);
+    let earlier = BTreeSet::from_iter(earlier.map(|(id, _)| *id).take(ABANDONED_MAX));
+    config.absorbed.retain(|id, _| config.reservations.contains_key(id) || earlier.contains(id));
     config.absorbed.insert(config.cluster, Absorption::Abandoned);
     config.cluster = cluster;
     Ok(Applied::Changed)

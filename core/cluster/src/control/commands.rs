@@ -39,8 +39,7 @@ impl Cluster {
             Command::Merge { into } => {
                 let no_quorum = self.no_quorum();
                 let (lifecycle, cx) = &self.lend(host);
-                let action = lifecycle.import.resolver.accept_merge(cx, into, no_quorum)?;
-                self.carry_out(host, action);
+                lifecycle.import.resolver.accept_merge(cx, into, no_quorum)?;
                 let (lifecycle, cx) = &mut self.lend(host);
                 let action = lifecycle.import.resolver.request_merge(cx, into)?;
                 self.carry_out(host, [action]);

@@ -13,7 +13,6 @@
 //! in [`follow_dissolution`] keep a node from doing so while those copies may still be needed.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::remote::absorption_of;
@@ -79,7 +78,7 @@ fn dissolved_clusters(cx: &LifecycleContext, last: ClusterId) -> Vec<ClusterId> 
     [&earlier[earlier.len().saturating_sub(EARLIER_CLUSTERS_MAX)..], &[last]].concat()
 }
 
-/// Makes a straggler follow when `peer`, in another cluster, reports that this cluster has ended.
+/// Makes a straggler follow or stop when `peer`, in another cluster, reports that this one has ended.
 pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<Action> {
     let info = cx.links.info(peer)?;
     let (from, into) = cx.identity.cluster.zip(info.cluster)?;
@@ -94,14 +93,16 @@ pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<
         //
         // - A node that the new cluster lists keeps its identity and its copies, and is about to be
         //   sent the new configuration.
-        // - Databases here may have writes that the recovery lacks. The node follows only if there
-        //   are none, or if its log is damaged, so that it could never serve them again.
-        //   Test: `old_members_with_databases_stay_separate_from_a_recovered_cluster`.
+        // - Databases here may have writes that the recovery lacks, and must acknowledge no more. The
+        //   node stops and leaves them to an operator, unless its log is damaged, so that it could
+        //   never serve them again. Test: `old_members_with_databases_stop_beside_a_recovered_cluster`.
         // - If this cluster has made an offer to the new one, that may be dissolving into it.
+        Absorption::Abandoned if info.you_are_member => false,
+        Absorption::Abandoned if !is_damaged && may_hold_databases(cx) => {
+            return Some(Action::Stop(StopReason::Replaced { by: into }));
+        }
         Absorption::Abandoned => {
-            let may_be_absorbing =
-                absorption_of(cx, into) == Some(Absorption::Offered) && had_recent_quorum(cx);
-            !info.you_are_member && (is_damaged || !may_hold_databases(cx)) && !may_be_absorbing
+            absorption_of(cx, into) != Some(Absorption::Offered) || !had_recent_quorum(cx)
         }
     };
     // A sole voter may be the importer, restarted before it applied its own dissolution. Following
@@ -119,18 +120,10 @@ pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<
     // An abandoned cluster may still be running, so it must not be passed on as dissolved.
     let is_dissolved = info.your_cluster == Some(Absorption::Done);
     let dissolved = if is_dissolved { dissolved_clusters(cx, from) } else { Vec::new() };
-    Some(follow_into(from, into, cx.links.address(peer), dissolved))
-}
-
-/// Stops this node so that it joins `into` at `address`, importing and archiving no single copy.
-pub(super) fn follow_into(
-    from: ClusterId,
-    into: ClusterId,
-    address: Option<SocketAddr>,
-    dissolved: Vec<ClusterId>,
-) -> Action {
-    let (addresses, importer_id, archived) = (Vec::from_iter(address), None, Vec::new());
-    Action::Stop(StopReason::Dissolved { from, into, addresses, dissolved, importer_id, archived })
+    let addresses = Vec::from_iter(cx.links.address(peer));
+    let (importer_id, archived) = (None, Vec::new());
+    let reason = StopReason::Dissolved { from, into, addresses, dissolved, importer_id, archived };
+    Some(Action::Stop(reason))
 }
 
 /// Whether this cluster has or reserves a database. Unapplied entries count, because they may be

@@ -65,7 +65,7 @@ pub enum Transition {
     /// new one.
     Recovered,
     /// It cannot continue safely: its data directory is outdated, contradicts the others or cannot
-    /// be written, or its release is too old. An operator has to act.
+    /// be written, its cluster has been replaced, or its release is too old. An operator has to act.
     Failed,
 }
 

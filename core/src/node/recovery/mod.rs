@@ -64,20 +64,21 @@ pub(super) fn invite_survivor(cx: &mut Context, id: LinkId) {
     }
 }
 
-/// Whether `snapshot` is of a cluster that replaces this node's, and has a place for it.
-fn is_own_successor(cx: &View, snapshot: &Snapshot) -> bool {
-    let Ok(Some(next)) = quorate_codec::decode::<Option<Configuration>>(&snapshot.data) else {
-        return false;
-    };
-    // An invitation can arrive long after the plan was made. If the old cluster has gone on to a
-    // later version since, this node may hold what the plan did not know of, and so it stays.
-    //
+/// Why this node stops, if `snapshot` is of a cluster that replaces its own and has a place for it.
+fn stop_for_successor(cx: &View, snapshot: Box<Snapshot>) -> Option<StopReason> {
+    let next = quorate_codec::decode::<Option<Configuration>>(&snapshot.data).ok()??;
     // The sender is already in another cluster, so its membership cannot be checked. The secret
     // shows that the snapshot descends from this node's own configuration.
-    next.predecessor.is_some_and(|it| {
-        Some(it.cluster) == cx.identity.cluster && cx.config_version() <= it.version
-    }) && next.servers.contains_key(&cx.id())
-        && cx.cluster_config.is_none_or(|own| own.secret == next.secret)
+    let is_invited = next.servers.contains_key(&cx.id())
+        && cx.cluster_config.is_none_or(|own| own.secret == next.secret);
+    let replaced =
+        next.predecessor.filter(|it| is_invited && Some(it.cluster) == cx.identity.cluster)?;
+    // An invitation can arrive long after the plan was made. If the old cluster has gone on to a
+    // later version since, this node may hold what the plan did not know of, and so cannot follow.
+    Some(match cx.config_version() <= replaced.version {
+        true => StopReason::Recovered { snapshot },
+        false => StopReason::Replaced { by: next.cluster },
+    })
 }
 
 /// The configuration after every entry of the log, committed or not.
@@ -151,9 +152,8 @@ impl ShardHost {
             ClusterId(u128::from(cx.rng.next_u64()) << 64 | u128::from(cx.rng.next_u64()));
         let own = (cx.id(), cx.cluster_config.map(AsRef::as_ref));
         let (plan, decision) = recovery::plan(own, &reports?, &request, successor)?;
-        // A server that was missing during a recovery has no quorum when it returns, and could be
-        // made into a second successor. It refuses if a peer says that the cluster has already been
-        // replaced. Test: `every_database_that_any_survivor_holds_comes_back`.
+        // A survivor that has yet to receive its invitation has no quorum, and could be made into a
+        // second successor. It refuses if a peer says that the cluster has already been replaced.
         let is_abandoned =
             cx.links.peers().values().any(|(_, it)| it.your_cluster == Some(Absorption::Abandoned));
         if plan.cluster.is_some() && is_abandoned {
@@ -238,8 +238,8 @@ impl ShardHost {
     /// Stops the node if `snapshot` is that of its successor. The driver then persists the writes
     /// of [`recovery::enter_successor`], and starts it again in the new cluster.
     fn follow_successor(&mut self, cluster: &mut Cluster, snapshot: Box<Snapshot>) {
-        if is_own_successor(&self.common.view(cluster), &snapshot) {
-            cluster.handle_host(HostInput::Stop(StopReason::Recovered { snapshot }), self);
+        if let Some(reason) = stop_for_successor(&self.common.view(cluster), snapshot) {
+            cluster.handle_host(HostInput::Stop(reason), self);
         }
     }
 

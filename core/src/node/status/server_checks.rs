@@ -180,18 +180,8 @@ impl Inspector<'_> {
         }
         for (other, obstacle) in self.lifecycle.splits {
             let (other, obstacle) = (*other, obstacle.clone());
-            // A server that a recovery has left behind cannot merge as a split advises, because its
-            // cluster has no quorum. That condition tells it how to rejoin, from the moment at which
-            // that works. Test: `server_that_returns_after_a_recovery_is_advised_a_merge_that_works`.
-            let has_replaced_us = |(_, info): &(_, &PeerInfo)| {
-                info.cluster == Some(other) && info.your_cluster == Some(Absorption::Abandoned)
-            };
-            if self.known_coordinator().is_none()
-                && self.links.peers().values().any(has_replaced_us)
-            {
-                continue;
-            }
-            // The predecessor's attempt to merge erases the record of it, even if it then fails.
+            // Only a server of release 0.3 keeps running beside its successor. Its attempt to merge
+            // erases the record of it, even if it then fails.
             let is_predecessor = self.cluster_config.is_some_and(|config| {
                 config.origin == other
                     || config.absorbed.get(&other) == Some(&Absorption::Abandoned)

@@ -71,8 +71,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::Split { other, is_predecessor: true, .. } => (
             format!("servers of cluster {}, from which this one was recovered, are running", other.short()),
-            "Keep clients away from them. Save what only they hold with `quorate backup --allow-stale`, \
-             then run `quorate status` on each for the command that moves it to this cluster"
+            "Stop them, or upgrade them: this release stops by itself, and says how to save their data \
+             and how to rejoin"
                 .to_owned(),
         ),
         Cause::Split { other, obstacle, seen_by, .. } => {

@@ -1,7 +1,6 @@
 //! Merging clusters whose databases conflict.
 
 use super::*;
-use crate::node::{Cause, Condition};
 
 /// The first machine of the second cluster, where the first cluster has two servers.
 const JOINER: usize = 2;
@@ -426,25 +425,6 @@ fn opposite_requests_and_duplicate_server_names_are_refused() {
 }
 
 #[test]
-fn an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction() {
-    for (at, target) in [(1, 0), (0, 1)] {
-        let (mut world, _) = partitioned_clusters(&[3]);
-        fill(&mut world, 0, "demo", 0..3);
-        world.run(SECOND);
-        world.kill(0);
-        recover(&mut world, 0);
-        world.start(0);
-        world.run(SECOND * 8);
-        assert_done(&insert_into(&mut world, at, "demo", 3));
-        assert!(matches!(request_merge(&mut world, at, target), CommandReply::Done { .. }));
-        assert_eq!(archived_rows(&mut world, at), rows(0..4));
-        restart_dissolved(&mut world);
-        assert!(await_single_cluster(&mut world, 30), "{world:?}");
-        await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
-    }
-}
-
-#[test]
 fn merge_does_not_wait_for_a_shard_that_cannot_start() {
     let (mut world, _) = partitioned_clusters(&[2, 3]);
     fill(&mut world, 0, "demo", 0..3);
@@ -471,46 +451,23 @@ fn merge_does_not_wait_for_a_shard_that_cannot_start() {
     assert_matches!(world.await_stop(SECOND * 14, JOINER), StopReason::Dissolved { .. });
 }
 
-/// Five servers, of which n3 and n4 have been recovered as a new cluster. The others have returned, and
-/// have the quorum of the former one, but not that of "solo".
-fn recovered_beside_its_former_majority() -> World {
-    let (mut world, _) = partitioned_clusters(&[5]);
-    fill(&mut world, 0, "demo", 0..3);
-    let settings = places(&["n3", "n4", "n0"]);
-    create_database(&mut world, 0, "solo", 8, DatabaseRules { settings, ..Default::default() });
-    world.run(SECOND * 3);
-    super::recovery::lose(&mut world, &[0, 1, 2]);
-    super::recovery::run_recovery(&mut world, 3);
-    (0..3).for_each(|at| world.start(at));
-    world.run(SECOND * 12);
-    world
-}
-
 #[test]
 fn merge_is_refused_before_any_change_while_a_shard_has_no_quorum() {
-    let mut world = recovered_beside_its_former_majority();
-    let before = [1, 3].map(|at| world.config(at).version);
+    let mut world = conflicting_clusters(2, 5);
+    let settings = places(&["n5", "n6", "n2"]);
+    fill_with(&mut world, JOINER, "solo", DatabaseRules { settings, ..Default::default() }, 20..22);
+    world.run(SECOND * 3);
+    super::recovery::lose(&mut world, &[5, 6]);
+    world.heal();
+    world.run(SECOND * 12);
+    let before = [0, JOINER].map(|at| world.config(at).version);
     let (database, shard) = ("solo".to_owned(), MAIN.to_owned());
     let refusal = ClusterError::Merge(MergeError::ShardUnavailable { database, shard });
-    assert_eq!(request_merge(&mut world, 1, 3), CommandReply::Failed(refusal.into()));
+    assert_eq!(request_merge(&mut world, JOINER, 0), CommandReply::Failed(refusal.into()));
     world.run(SECOND * 5);
-    assert_eq!([1, 3].map(|at| world.config(at).version), before);
+    assert_eq!([0, JOINER].map(|at| world.config(at).version), before);
 
-    super::recovery::run_recovery(&mut world, 1);
-    assert_matches!(request_merge(&mut world, 1, 3), CommandReply::Done { .. });
-    assert_matches!(world.await_stop(SECOND * 14, 1), StopReason::Dissolved { .. });
-}
-
-#[test]
-fn recovered_cluster_is_not_advised_to_dissolve_after_an_interrupted_merge() {
-    let mut world = recovered_beside_its_former_majority();
-    super::recovery::run_recovery(&mut world, 1);
-    let former = world.node(1).cluster().unwrap();
-    request_merge(&mut world, 1, 3);
-    world.wait(SECOND * 10, |w| !w.config(3).absorbed.contains_key(&former));
-    world.restart(1);
-    world.run(SECOND * 12);
-    let conditions = world.node(3).conditions();
-    let is_told = |it: &Condition| matches!(it.cause, Cause::Split { is_predecessor: true, .. });
-    assert!(conditions.iter().any(is_told), "{conditions:?}");
+    super::recovery::run_recovery(&mut world, JOINER);
+    assert_matches!(request_merge(&mut world, JOINER, 0), CommandReply::Done { .. });
+    assert_matches!(world.await_stop(SECOND * 14, JOINER), StopReason::Dissolved { .. });
 }

@@ -814,23 +814,6 @@ fn isolated_importer_never_bootstraps_a_cluster() {
 }
 
 #[test]
-fn recovered_cluster_imports_new_databases_into_its_predecessor() {
-    let mut world = cluster(3, &dynamic());
-    fill(&mut world, 0, "demo", 0..5);
-    world.run(SECOND);
-    let old = world.node(0).cluster();
-    (0..3).for_each(|n| world.kill(n));
-    recover_and_start(&mut world, 2);
-    assert_dropped(&mut world, 2, "demo");
-    fill(&mut world, 2, "extra", 0..20);
-    (0..2).for_each(|n| world.start(n));
-    assert!(await_single_cluster(&mut world, 30), "{world:?}");
-    assert_eq!(world.node(2).cluster(), old);
-    await_keys_everywhere(&mut world, "extra", "main", &rows(0..20));
-    await_keys_everywhere(&mut world, "demo", "main", &rows(0..5));
-}
-
-#[test]
 fn offer_to_an_unreachable_coordinator_does_not_block_the_import() {
     let (mut world, _) = partitioned_clusters(&[3, 1, 2]);
     fill(&mut world, 0, "demo", 0..5);

@@ -77,30 +77,31 @@ fn old_members_without_databases_follow_a_recovered_cluster() {
 }
 
 #[test]
-fn old_members_with_databases_stay_separate_from_a_recovered_cluster() {
-    let mut world = cluster(3, &Defaults::default());
-    world.command(0, create("demo"));
-    world.run(SECOND);
-    (0..3).for_each(|n| world.kill(n));
-    recover_and_start(&mut world, 2);
-    let recovered = world.node(2).cluster();
-    world.start(1);
-    world.run(SECOND * 10);
-    assert!(!world[1].events.contains(&Event::Cluster(ClusterEvent::State(State::Left))));
-    let reason = world.status(1).no_quorum.expect("two of three are missing");
-    assert_eq!(reason.missing, vec!["n0".to_owned(), "n2".to_owned()]);
-    world.start(0);
-    world.run(SECOND * 10);
-    assert_ne!(world.node(0).cluster(), recovered);
-    assert_eq!(world.node(0).cluster(), world.node(1).cluster());
-    let away = Some(ServerStatus::Away);
-    assert_eq!(status_of(&world, 0, 2), away, "the survivor is in another cluster now");
-    assert!(world.has_converged(&[2]));
-    assert!((0..3).all(|n| world.status(n).split_with.len() == 1), "{world:?}");
-    // An operator resolves the conflict.
-    world.command(2, Command::Change(drop_database("demo")));
-    assert!(await_single_cluster(&mut world, 30), "{world:?}");
-    assert_ne!(world.node(2).cluster(), recovered);
+fn old_members_with_databases_stop_beside_a_recovered_cluster() {
+    // They start again together, or have had their quorum all along.
+    for was_running in [false, true] {
+        let mut world = cluster(3, &Defaults::default());
+        fill(&mut world, 0, "demo", 0..3);
+        world.run(SECOND);
+        (0..3).for_each(|n| world.kill(n));
+        recover_and_start(&mut world, 2);
+        let by = world.node(2).cluster().unwrap();
+        if was_running {
+            world.partition(&[0, 1], &[2]);
+        }
+        (0..2).for_each(|n| world.start(n));
+        if was_running {
+            world.run(SECOND * 10);
+            assert_done(&insert_into(&mut world, 0, "demo", 3));
+            world.heal();
+        }
+        for at in 0..2 {
+            assert_eq!(world.await_stop(SECOND * 3, at), StopReason::Replaced { by });
+        }
+        world.run(SECOND * 2);
+        assert_eq!(world.node(2).cluster(), Some(by));
+        assert!(world.status(2).split_with.is_empty());
+    }
 }
 
 #[test]

@@ -158,7 +158,7 @@ fn every_database_that_any_survivor_holds_comes_back() {
         assert_done(&world.query(0, name, Op::Write, sql(TABLE, &[])));
         assert_done(&insert_into(&mut world, 0, name, 0));
     }
-    let (kept, former) = (log(&world, 3, "both"), world.node(3).cluster());
+    let kept = log(&world, 3, "both");
     lose(&mut world, &[0, 1, 2]);
     let refusal = CommandReply::Failed(RecoveryError::ClusterLost.into());
     assert_eq!(ask(&mut world, 3, RecoveryRequest::default()), refusal);
@@ -170,39 +170,23 @@ fn every_database_that_any_survivor_holds_comes_back() {
     let refused = insert_into(&mut world, 4, "none", 1);
     assert_matches!(refused.error(), Some(RequestError::Unavailable(_)));
 
-    // An abandoned server takes no part, and cannot make a second successor.
     world.start(0);
-    settle(&mut world);
-    assert_eq!(world.node(0).cluster(), former);
-    let advises_merge = |at: usize| {
-        let conditions = world.node(at).conditions();
-        conditions.iter().filter(|it| it.report().next_step.contains("quorate merge")).count()
-    };
-    assert_eq!([0, 3].map(advises_merge), [1, 0]);
-    let refusal = CommandReply::Failed(RecoveryError::AlreadyRecovered.into());
-    assert_eq!(ask(&mut world, 0, whole_cluster()), refusal);
+    assert_matches!(world.await_stop(SECOND * 5, 0), StopReason::Replaced { .. });
     for (name, voters) in [("left", &[3][..]), ("right", &[4]), ("both", &[3, 4])] {
         assert_serves(&mut world, name, voters, &[0]);
     }
 }
 
 #[test]
-fn server_that_returns_after_a_recovery_is_advised_a_merge_that_works() {
-    let (mut world, _) = placed(3, &Defaults::default(), &["n0", "n1", "n2"]);
-    lose(&mut world, &[0, 1]);
-    run_recovery(&mut world, 2);
-    let into = world.node(2).cluster().unwrap();
+fn server_stops_beside_the_successor_of_its_successor() {
+    let (mut world, _) = placed(7, &Defaults::default(), &["n0", "n5", "n6"]);
+    lose(&mut world, &[0, 1, 2, 3]);
+    run_recovery(&mut world, 6);
+    lose(&mut world, &[4, 5]);
+    run_recovery(&mut world, 6);
+    let by = world.node(6).cluster().unwrap();
     world.start(0);
-    world.wait(SECOND * 10, |w| {
-        w.node(0).conditions().iter().any(|it| it.report().next_step.contains("quorate merge"))
-    });
-    let reports = crate::node::ConditionReport::of_all(&world.node(0).conditions());
-    assert!(
-        reports
-            .iter()
-            .all(|it| !it.next_step.contains("db recover") && !it.next_step.contains("Start n"))
-    );
-    assert_matches!(world.call(0, SECOND, Command::Merge { into }), CommandReply::Done { .. });
+    assert_eq!(world.await_stop(SECOND * 5, 0), StopReason::Replaced { by });
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod discovery;
 mod local_reads;
 mod loopback;
 mod ports;
+mod replaced;
 mod setup;
 mod successor;
 
@@ -148,6 +149,7 @@ async fn node(args: &Start, clients: &tokio::runtime::Handle) -> Result<(), Fail
     config.advertise.resolve(config.loopback_default).await?;
     let dir = directory::lock(&args.data)?;
     let data = dir.path().to_owned();
+    replaced::check(&data, &config.node.group)?;
     let saved = SavedPorts::read(&data);
     config.net.port_preferred = saved.node;
     let http_listener = listener::bind(&listener::HTTP, args.http, saved.http).await?;
@@ -284,15 +286,20 @@ async fn run_identities(
         dir = switch_identity(dir, &predecessor, into)?;
         config.prepare_rejoin(name, addresses);
     };
+    // First of all, because a node that is killed before this would start again.
+    let result = match reason {
+        StopReason::Replaced { by } => Err(replaced::record(data, &config.node.group, by)),
+        _ => exit_result(reason.clone(), data),
+    };
     info!(%reason, "node stopped");
     file.remove();
     drop(dir);
-    inbox.close(reason.clone());
+    inbox.close(reason);
     // Let the pending stop request get its response before the process exits.
     app.shutdown.advance(Phase::Stopped);
     let _ = stop_tx.send(true);
     servers.join_all().await;
-    exit_result(reason, data)
+    result
 }
 
 /// Moves the copies that another cluster's databases replace to `backup/databases`.
@@ -422,6 +429,7 @@ fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
         // Unreachable in practice: the run loop handles these.
         StopReason::Dissolved { .. }
         | StopReason::Rejoining { .. }
+        | StopReason::Replaced { .. }
         | StopReason::Recovered { .. } => Err(Failure::Refused(reason.to_string())),
     }
 }

@@ -27,7 +27,6 @@ mod inspection;
 mod policy;
 mod resolver;
 
-use super::dissolution::follow_into;
 use super::import::is_sole_member;
 use super::remote::{RemoteCluster, RemoteClusters, trusted_clusters, version_conflict};
 use super::{Action, LifecycleContext};
@@ -49,24 +48,18 @@ impl Resolver {
         cx: &LifecycleContext,
         into: ClusterId,
         no_quorum: Option<NoQuorum>,
-    ) -> Result<Option<Action>, CommandError> {
+    ) -> Result<(), CommandError> {
         if self.requested(cx.now) == Some(into) {
-            return Ok(None);
+            return Ok(());
         }
         let not_member = CommandError::NotMember { state: cx.state() };
-        let config = match &cx.cluster_config {
-            Some(config) if cx.state() != State::Leaving => config,
-            _ => return Err(not_member),
-        };
+        if cx.cluster_config.is_none() || cx.state() == State::Leaving {
+            return Err(not_member);
+        }
         let other = trusted_clusters(cx).remove(&into).ok_or(MergeError::Unreachable)?;
-        let (_, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
+        other.coordinator.ok_or(MergeError::Unreachable)?;
         if let Some(no_quorum) = no_quorum.filter(|quorum| !quorum.missing.is_empty()) {
-            if other.our_status != Some(Absorption::Abandoned) {
-                return Err(CommandError::NoQuorum(no_quorum));
-            }
-            // The cluster was recovered without this node and can commit nothing. Its log may be
-            // ahead of its copies, so the whole data directory is kept instead of single files.
-            return Ok(Some(follow_into(config.cluster, into, Some(address), Vec::new())));
+            return Err(CommandError::NoQuorum(no_quorum));
         }
         if cx.state() != State::Member {
             return Err(not_member);
@@ -79,7 +72,7 @@ impl Resolver {
         if !cx.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(cx.id())) {
             return Err(MergeError::NotVoter.into());
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Starts or renews a request that [`Self::accept_merge`] has accepted. Only this node knows of
@@ -198,9 +191,8 @@ impl Resolver {
         let Some(remote) = self.summary(other.cluster) else { return Ok(false) };
         check_compatible(config, remote)?;
         let (me, cluster) = (cx.id(), other.cluster);
-        // After a recovery, the other cluster may record this one as ended, or still list this
-        // server. It would then reject the reservation, so ask it to delete that record first.
-        // Test: `an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction`.
+        // The other cluster may record this one as ended, or still list this server. It would then
+        // reject the reservation, so ask it to delete that record first.
         if has_ended(other.our_status) || remote.servers.iter().any(|(id, ..)| *id == me) {
             if let Some(link) = other.coordinator.and_then(|(node, _)| cx.links.usable(node)) {
                 let request = MergeMessage::Readmit { version: other.version };
