@@ -34,5 +34,6 @@ pub mod trace;
 mod view;
 mod world;
 
+pub use network::address;
 pub use outcome::{Report, Violation};
 pub use run::{Options, run, run_plan, run_plan_twice, run_twice};

@@ -184,7 +184,7 @@ impl Cluster {
             }
             Input::Datagram { from, bytes } => {
                 let cx = &mut self.node.context();
-                if self.lifecycle.discovery.on_datagram(cx, &self.dialer, from, &bytes) {
+                if self.lifecycle.discovery.on_datagram(cx, &mut self.dialer, from, &bytes) {
                     self.node.schedule.dial_at(now);
                     self.node.schedule.mark_dirty();
                 }
@@ -208,8 +208,8 @@ impl Cluster {
             Input::Usage(usage) => self.health.gauges.on_usage(now, usage),
             Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),
             Input::AddressesChanged { addresses } => self.on_addresses_changed(addresses),
-            Input::Seeds { addrs, sources, join_targets } => {
-                self.node.options.join.targets = join_targets;
+            Input::Seeds { addrs, sources, listed_servers } => {
+                self.node.options.listed_servers = listed_servers;
                 self.node.options.seed_sources = sources;
                 self.node.options.seeds = addrs;
                 self.node.schedule.dial_at(now);
@@ -218,9 +218,11 @@ impl Cluster {
             Input::SpaceChecked { is_sufficient } => {
                 self.lifecycle.import.on_disk_space_checked(now, is_sufficient)
             }
-            Input::ContentChecked { link, log, content } => {
-                let inspections = &mut self.lifecycle.import.resolver.inspections;
-                inspections.record(&mut self.node, link, log, content)
+            Input::Outlined { log, outline } => {
+                self.lifecycle.import.resolver.outlines.record(log, outline)
+            }
+            Input::Compared { link, log, is_included } => {
+                self.lifecycle.import.resolver.comparisons.record(link, log, is_included)
             }
         }
     }

@@ -13,8 +13,8 @@ pub struct Replica<'a> {
     pub generation: Option<Generation>,
     /// Every entry up to this index is applied.
     pub applied: Index,
-    /// Whether the copy contains any committed write.
-    pub is_written: bool,
+    /// The last entry that has changed the copy; zero if it contains no committed write.
+    pub written: Index,
     /// Whether the copy is open.
     pub is_open: bool,
     /// Whether the copy is open and can apply the log.

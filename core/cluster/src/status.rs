@@ -8,10 +8,11 @@ use crate::configuration::{Ailment, Impairment, Rejection, ShardRef};
 use crate::control::coordinator::{is_membership_settled, planned_log_change};
 use crate::history::LogConflict;
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
-use crate::lifecycle::bootstrap_blocker;
+use crate::lifecycle::{bootstrap_blocker, ignores};
 use crate::raft::{MembershipChange, Quorum, Raft};
 use crate::reported::committed_membership_index;
 use crate::time::Time;
+use crate::version::ClusterVersion;
 use crate::wire::{Packet, PeerInfo};
 use crate::{
     BootstrapBlocker, Cluster, Counters, Fitness, NoQuorum, Notice, Output, RecoveryAdvice,
@@ -105,6 +106,10 @@ impl Cluster {
             import_conflict: other
                 .and_then(|cluster| self.lifecycle.import.rejection_from(cluster).cloned()),
             voucher: self.lifecycle.vouchers.get(link),
+            ignores_you: other.zip(peer_info).is_some_and(|(other, info)| {
+                let version = info.cluster_version.min(cx.identity.cluster_version);
+                version >= ClusterVersion::SAFE_DEFAULTS && ignores(cx, &self.dialer, other)
+            }),
         }
     }
 }

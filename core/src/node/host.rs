@@ -35,7 +35,7 @@ use super::sync::Copies;
 use super::sync::restore::Restores;
 use super::sync::verify::Verifications;
 use super::{CommandReply, Event, LocalPeers, NodeConfig, Output};
-use crate::ids::{Index, LinkId, LogId, NodeId, ServerProcess};
+use crate::ids::{LinkId, LogId, NodeId, ServerProcess};
 use crate::raft::Message;
 use crate::shard::Obstacle;
 use crate::space::{Disk, SpaceLevel};
@@ -183,8 +183,9 @@ impl ShardHost {
             CheckSpace(copies) => {
                 Output::Copy { log: copies[0].0, call: CopyCall::CheckSpace { copies } }
             }
-            CheckContent { link, log, live } => {
-                Output::Copy { log, call: CopyCall::CheckRows { link, live } }
+            Outline { log, live } => Output::Copy { log, call: CopyCall::Outline { live } },
+            Compare { link, log, live, digest } => {
+                Output::Copy { log, call: CopyCall::Compare { link, live, digest } }
             }
             Event(event) => {
                 self.sql.contact.on_event(self.now, &event);
@@ -207,7 +208,7 @@ impl Replicas for ShardHost {
             log: shard.log(),
             generation: shard.generation(),
             applied: shard.applied(),
-            is_written: shard.position().index > Index::ZERO,
+            written: shard.position().index,
             is_open: shard.is_open(),
             is_usable: shard.is_open() && shard.blocked_reason().is_none(),
             is_online: shard.is_online(),

@@ -351,12 +351,20 @@ pub enum CopyCall {
         /// The generation to install the file as.
         generation: Generation,
     },
-    /// Checks whether any user table has a row: [`CopyResult::RowsChecked`].
-    CheckRows {
+    /// Describes the tables and rows of a copy: [`CopyResult::Outlined`].
+    Outline {
+        /// The generation of the live copy.
+        live: Generation,
+    },
+    /// Checks whether a copy has every table of an outlined one, beginning with the same rows:
+    /// [`CopyResult::Compared`].
+    Compare {
         /// The link that the request came from; repeated in the answer.
         link: LinkId,
         /// The generation of the live copy, which is checked.
         live: Generation,
+        /// The description of the other copy.
+        digest: Bytes,
     },
     /// Deletes staged files. Not answered.
     Unstage(StageSelector),
@@ -449,12 +457,17 @@ pub enum CopyResult {
         /// [`Fault::Missing`] if no such file is staged; [`Fault::Corrupt`] if it is unusable.
         result: Result<(), Fault>,
     },
-    /// The answer to [`CopyCall::CheckRows`].
-    RowsChecked {
+    /// The answer to [`CopyCall::Outline`].
+    Outlined {
+        /// The description of the committed content.
+        result: Result<crate::wire::Outline, Fault>,
+    },
+    /// The answer to [`CopyCall::Compare`].
+    Compared {
         /// The link that the request came from, repeated from the call.
         link: LinkId,
-        /// Whether user tables and rows were found.
-        result: Result<crate::wire::Content, Fault>,
+        /// Whether the copy has all of the outlined content.
+        result: Result<bool, Fault>,
     },
     /// The result of [`CopyCall::CheckSpace`].
     SpaceChecked {

@@ -127,13 +127,15 @@ impl MemoryFiles {
                 let result = self.install_staged(stage, (at, &metadata), generation);
                 Some(CopyResult::Installed { stage, result })
             }
-            CopyCall::CheckRows { link, live } => {
-                let content = self.generations.get(&live).map(MemoryEngine::user_content);
-                let content = content.ok_or_else(|| Fault::Missing(format!("generation {live}")));
-                Some(CopyResult::RowsChecked {
-                    link,
-                    result: self.fail.take().map_or(content, Err),
-                })
+            CopyCall::Outline { live } => {
+                let outline = self.generations.get(&live).map(MemoryEngine::outline);
+                let outline = outline.ok_or_else(|| Fault::Missing(format!("generation {live}")));
+                Some(CopyResult::Outlined { result: self.take_fault().and(outline) })
+            }
+            CopyCall::Compare { link, live, digest } => {
+                let is_included =
+                    self.generations.get(&live).is_some_and(|it| it.includes(&digest));
+                Some(CopyResult::Compared { link, result: self.take_fault().map(|()| is_included) })
             }
             CopyCall::CheckSpace { .. } => {
                 Some(CopyResult::SpaceChecked { result: self.take_fault() })

@@ -30,7 +30,7 @@ pub use fragments::MESSAGE_BYTES_MAX;
 pub use owner::{OwnerOutcome, OwnerTask};
 pub use quorate_cluster::wire::{
     Announce, ClusterSummary, Committed, Content, CoordinatorRequest, CoordinatorResponse,
-    DATAGRAM_BYTES_MAX, Hello, LOGS_MAX, LastHeard, MergeMessage, PACKET_BYTES_MAX,
+    DATAGRAM_BYTES_MAX, Hello, LOGS_MAX, LastHeard, MergeMessage, Outline, PACKET_BYTES_MAX,
     Packet as ClusterPacket, PeerInfo, StaleReason, Voucher, WireError, WitnessReport,
     decode_announce,
 };

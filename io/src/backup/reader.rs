@@ -109,12 +109,9 @@ impl BackupReader {
         let end = RestoreTarget::Index(history.last_index());
         history.catalog.snapshots.len() == 1
             && history.catalog.segments.iter().all(|segment| segment.first_committed.is_none())
-            && self.restore(history, end, dir).is_ok_and(|(file, _)| {
-                matches!(
-                    crate::sqlite::user_content(&file),
-                    Ok(quorate_core::wire::Content::NoTables)
-                )
-            })
+            && self
+                .restore(history, end, dir)
+                .is_ok_and(|(file, _)| matches!(crate::sqlite::has_user_tables(&file), Ok(false)))
     }
 
     /// The names of the databases of all clusters.

@@ -32,11 +32,24 @@ trait Provider: Debug + Send + Sync {
 
     /// Returns the current addresses. Finding none is an error. May block for a bounded time.
     fn lookup(&self) -> LookupResult;
+
+    /// Groups the sorted result of a lookup by server. Several ports of one host are one server, and
+    /// so is a name that has not resolved. A host may have an address of each family, so only one
+    /// family is counted.
+    fn servers(&self, addresses: &[SocketAddr]) -> Vec<Vec<SocketAddr>> {
+        let (v4, v6): (Vec<_>, Vec<_>) = by_host(addresses).partition(|host| host[0].is_ipv4());
+        let hosts = if v4.len() >= v6.len() { v4 } else { v6 };
+        if hosts.len() > 1 { hosts } else { vec![addresses.to_vec()] }
+    }
 }
 
-/// The IP addresses in a member list.
+fn by_host(addresses: &[SocketAddr]) -> impl Iterator<Item = Vec<SocketAddr>> {
+    addresses.chunk_by(|a, b| a.ip() == b.ip()).map(<[_]>::to_vec)
+}
+
+/// The IP addresses in a member list, by server.
 #[derive(Debug)]
-struct StaticAddresses(Vec<SocketAddr>);
+struct StaticAddresses(Vec<Vec<SocketAddr>>);
 
 impl Provider for StaticAddresses {
     fn name(&self) -> String {
@@ -44,7 +57,11 @@ impl Provider for StaticAddresses {
     }
 
     fn lookup(&self) -> LookupResult {
-        Ok(self.0.clone())
+        Ok(self.0.concat())
+    }
+
+    fn servers(&self, _: &[SocketAddr]) -> Vec<Vec<SocketAddr>> {
+        self.0.clone()
     }
 }
 
@@ -63,8 +80,16 @@ impl Sources {
         kind: SeedSourceKind,
     ) -> Result<(), TooManyCandidates> {
         let candidates = members.expand()?;
-        if !candidates.addresses.is_empty() {
-            self.0.push((kind, Arc::new(StaticAddresses(candidates.addresses))));
+        // Entries with different ports are different servers, even on one host.
+        let mut servers = Vec::new();
+        for member in &members.list {
+            let entry = Members { list: vec![member.clone()], ..members.clone() }.expand()?;
+            servers.extend(by_host(&entry.addresses));
+        }
+        servers.sort_unstable();
+        servers.dedup();
+        if !servers.is_empty() {
+            self.0.push((kind, Arc::new(StaticAddresses(servers))));
         }
         for (name, ports) in candidates.hosts {
             let interfaces = members.interfaces.clone();
@@ -120,4 +145,21 @@ pub fn detect_provider() -> Option<ProviderConfig> {
 /// The value of the first of these environment variables that is set and not empty.
 fn first_env(names: &[&str]) -> Option<String> {
     names.iter().filter_map(|name| std::env::var(name).ok()).find(|value| !value.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_stands_for_as_many_servers_as_it_has_hosts() {
+        let servers = |addresses: &[&str]| {
+            let addresses = Vec::from_iter(addresses.iter().map(|it| it.parse().unwrap()));
+            dns::SrvName(String::new()).servers(&addresses).len()
+        };
+        assert_eq!(servers(&[]), 1);
+        assert_eq!(servers(&["10.0.0.1:1", "10.0.0.1:2", "[fd00::1]:1"]), 1);
+        assert_eq!(servers(&["10.0.0.1:1", "10.0.0.2:1", "[fd00::1]:1", "[fd00::2]:1"]), 2);
+        assert_eq!(servers(&["[fd00::1]:1", "[fd00::2]:1", "[fd00::3]:1"]), 3);
+    }
 }

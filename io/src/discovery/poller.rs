@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::node::{SeedSource, SeedSourceKind, SeedSourceState};
+use quorate_core::node::{SeedSource, SeedSourceState};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::{info, warn};
@@ -25,8 +25,8 @@ const CONCURRENT_LOOKUPS: usize = 16;
 pub(crate) struct SeedUpdate {
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) sources: Vec<SeedSource>,
-    /// The addresses that come from `--join`.
-    pub(crate) join_targets: Vec<SocketAddr>,
+    /// The servers that the sources name, each with its addresses.
+    pub(crate) listed_servers: Vec<Vec<SocketAddr>>,
 }
 
 /// Sends an update whenever a source's result changes. Every update includes `fixed`, and a failing
@@ -42,7 +42,7 @@ pub(crate) async fn poll(
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOOKUPS));
     // Dropping the set stops the tasks.
     let mut tasks = JoinSet::new();
-    for (index, (_, provider)) in sources.0.into_iter().enumerate() {
+    for (index, (_, provider)) in sources.0.iter().cloned().enumerate() {
         tasks.spawn(poll_source(index, provider, permits.clone(), sender.clone()));
     }
     drop(sender);
@@ -67,10 +67,11 @@ pub(crate) async fn poll(
             warn!(found, max, "discovery returned too many addresses; narrow the filters");
             addrs.truncate(max);
         }
-        let joins = states.iter().zip(&known).filter(|(s, _)| s.kind == SeedSourceKind::Join);
-        let join_targets = joins.flat_map(|(_, addresses)| addresses).copied().collect();
-        if updates.send(SeedUpdate { addrs, sources: states.clone(), join_targets }).await.is_err()
-        {
+        let found = sources.0.iter().zip(&known);
+        let servers = found.flat_map(|((_, provider), addresses)| provider.servers(addresses));
+        let listed_servers = servers.take(ConfigLimits::CANDIDATES).collect();
+        let update = SeedUpdate { addrs, sources: states.clone(), listed_servers };
+        if updates.send(update).await.is_err() {
             return;
         }
     }

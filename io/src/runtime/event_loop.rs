@@ -377,8 +377,8 @@ impl EventLoop {
                     RuntimeEvent::Input(Input::Backup(result))
                 }
 
-                Some(SeedUpdate { addrs, sources, join_targets }) = self.seeds.recv() => {
-                    RuntimeEvent::Input(Input::Cluster(ClusterInput::Seeds { addrs, sources, join_targets }))
+                Some(SeedUpdate { addrs, sources, listed_servers }) = self.seeds.recv() => {
+                    RuntimeEvent::Input(Input::Cluster(ClusterInput::Seeds { addrs, sources, listed_servers }))
                 }
             };
         }

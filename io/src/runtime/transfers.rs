@@ -102,7 +102,8 @@ impl Transfers {
             | CopyCall::StageUpload { .. }
             | CopyCall::InstallStaged { .. }
             | CopyCall::CheckSpace { .. }
-            | CopyCall::CheckRows { .. }
+            | CopyCall::Outline { .. }
+            | CopyCall::Compare { .. }
             | CopyCall::Import { .. }
             | CopyCall::Unstage(_)
             | CopyCall::Discard

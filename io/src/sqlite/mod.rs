@@ -131,11 +131,12 @@ pub(crate) use files::pins::{EndedReader, ReadPurpose, WalPin, Yielded};
 pub use files::snapshot::{SnapshotProgress, snapshot_to, snapshot_unsynced};
 pub use files::sync::Syncer;
 pub(crate) use files::temp::ensure as ensure_temp_dir;
-pub(crate) use files::user_rows::user_content;
+pub(crate) use files::user_tables::has_user_tables;
 pub use files::view::{HashTask, ReadView};
 pub(crate) use files::wal::check_recoverable;
 pub use local::LocalReader;
 pub use replicate::effects::EffectChange;
+pub(crate) use replicate::outline;
 pub use summary::SqlSummary;
 
 /// Opens a connection that bypasses the engine. The allocator is installed first, because that is

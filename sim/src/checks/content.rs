@@ -119,9 +119,18 @@ impl ShardContent {
         })
     }
 
-    /// Whether any table has rows, or had rows before a restore. No workload deletes rows.
-    pub(crate) fn ever_had_rows(&self) -> bool {
-        self.last.has_rows() || self.pre_restore.iter().any(|(_, content)| content.has_rows())
+    /// Whether this content has a row for each key of `other`, or had before a restore. No workload
+    /// deletes rows.
+    pub(crate) fn ever_had_keys_of(&self, other: &Self) -> bool {
+        let keys = |content: &MemoryEngine| {
+            Vec::from_iter(content.all_rows().into_iter().map(|row| (row.table, row.key)))
+        };
+        let wanted = keys(&other.last);
+        let mut states = self.pre_restore.iter().map(|(_, content)| content).chain([&self.last]);
+        states.any(|state| {
+            let held = keys(state);
+            wanted.iter().all(|key| held.binary_search(key).is_ok())
+        })
     }
 
     /// Applies a restore entry: the staged file replaces all content.

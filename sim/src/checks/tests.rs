@@ -417,6 +417,7 @@ fn info(cluster: ClusterId) -> Packet {
         damaged: false,
         voucher: Default::default(),
         import_conflict: None,
+        ignores_you: false,
     }))
 }
 

@@ -29,7 +29,7 @@ const MULTICAST_PORT: u16 = 54327;
 pub(crate) const MS: u64 = 1_000_000;
 
 /// The address of a host.
-pub(crate) fn address(host: usize) -> SocketAddr {
+pub fn address(host: usize) -> SocketAddr {
     let last = u8::try_from(host + 1).unwrap_or(u8::MAX);
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)), PORT)
 }

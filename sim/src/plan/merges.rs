@@ -10,8 +10,6 @@ use crate::random::{RngStream, SimRng};
 pub struct MergePlan {
     /// The hosts that may archive a database automatically.
     pub auto_archive: u32,
-    /// The hosts whose `--join` lists all hosts.
-    pub targeted: u32,
     /// The mean interval between `quorate merge` commands in milliseconds, or 0 for none.
     pub request_every_ms: u64,
 }
@@ -32,8 +30,8 @@ impl MergePlan {
             isolated.database = 0;
         }
         let mut hosts = || u32::try_from(rng.bits() >> 32).unwrap_or(0);
-        let (auto_archive, targeted) = (hosts() | hosts() | hosts(), hosts());
-        Self { auto_archive, targeted, request_every_ms: rng.pick(&[0, 1_000, 4_000]) }
+        let auto_archive = hosts() | hosts() | hosts();
+        Self { auto_archive, request_every_ms: rng.pick(&[0, 1_000, 4_000]) }
     }
 }
 

@@ -3,6 +3,8 @@
 //! They are evaluated on the committed logs and the disks, not on the summaries that nodes
 //! exchange.
 
+use std::collections::BTreeSet;
+
 use quorate_core::configuration::{Configuration, Database};
 use quorate_core::node::ArchivedShard;
 use quorate_core::{ClusterId, Command, Index};
@@ -11,7 +13,8 @@ use super::World;
 use crate::checks::{ShardContent, damage};
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::outcome::{CheckResult, Violation};
+use crate::network::address;
+use crate::outcome::{CheckResult, Violation, ensure};
 
 impl World {
     /// Checks the archives of a node that stops because its cluster `from` has dissolved.
@@ -34,6 +37,15 @@ impl World {
             Some(dissolved) if is_holder => dissolved.into,
             _ => return Ok(()),
         };
+        let (plan, own) = (&self.hosts[host].plan, address(host));
+        let has_sought = plan.multicast
+            || plan.seeds.iter().chain(&self.hosts[host].merge_targets).any(|seed| *seed != own);
+        let is_requested = self.issued.iter().any(|it| it.command == Command::Merge { into });
+        ensure(
+            config.databases.is_empty() || has_sought || is_requested,
+            "merged-unasked",
+            || format!("host {host} takes its databases to {into:?}, which it has not looked for"),
+        )?;
         for shard in crate::checks::archived_shards(&config) {
             let log = shard.shard.log;
             let violation =
@@ -72,8 +84,7 @@ impl World {
         };
         let is_written = |content: &ShardContent| content.position().index > Index::ZERO;
         let target = self.checks.config_ledger(into)?;
-        let replacements =
-            || target.history().filter_map(|c| Some((c.servers.len(), c.databases.get(name)?)));
+        let replacements = || target.history().filter_map(|c| c.databases.get(name));
         replacements().next()?;
         if self.issued.iter().any(|issued| issued.command == Command::Merge { into }) {
             return Some(Count::ArchivedOnRequest);
@@ -92,10 +103,14 @@ impl World {
             source.base() == Index::ZERO && source.history().all(|c| c.servers.len() == 1);
         let restarted =
             config.servers.values().all(|s| s.incarnation.is_some_and(|start| start.number > 1));
-        let outranked = replacements().any(|(servers, other)| {
-            (is_set(self.plan.merges.targeted) && any_shard(into, other, is_written))
-                || (servers > 1 && any_shard(into, other, ShardContent::ever_had_rows))
+        let is_superseded = database.shards.iter().all(|(name, shard)| {
+            let Some(own) = self.checks.shard(config.cluster, shard.log) else { return true };
+            let logs = BTreeSet::from_iter(
+                replacements().filter_map(|other| Some(other.shards.get(name)?.log)),
+            );
+            let mut others = logs.into_iter().filter_map(|log| self.checks.shard(into, log));
+            !is_written(&own.content) || others.any(|it| it.content.ever_had_keys_of(&own.content))
         });
-        (always_alone && restarted && outranked).then_some(Count::ArchivedAtStartup)
+        (always_alone && restarted && is_superseded).then_some(Count::ArchivedAtStartup)
     }
 }

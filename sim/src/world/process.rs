@@ -17,7 +17,7 @@ use crate::counts::Count;
 use crate::disk::{DirId, ShadowLog};
 use crate::network::{MS, PORT, address};
 use crate::outcome::{CheckResult, Violation, ensure};
-use crate::plan::{Action, AddressKnowledge, CrashPoint, ScheduledAction, SwapStep};
+use crate::plan::{Action, AddressKnowledge, CrashPoint, HostPlan, ScheduledAction, SwapStep};
 use crate::storage::Ending;
 use crate::trace::{trace_event, trace_host};
 use crate::view::TraceEvent;
@@ -153,10 +153,10 @@ impl World {
         host.provider_failing = false;
         let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.merge_targets).copied().collect();
         let sources = provider(SeedSourceState::Ok { addresses: addrs.len() });
-        let join_targets = self.join_options(process.host).targets;
+        let listed_servers = self.listed_servers(process.host);
         self.deliver(
             process.host,
-            Input::Cluster(ClusterInput::Seeds { addrs, sources, join_targets }),
+            Input::Cluster(ClusterInput::Seeds { addrs, sources, listed_servers }),
             false,
         )
     }
@@ -193,6 +193,11 @@ impl World {
             AddressKnowledge::Late(_) => SocketAddr::from((Ipv4Addr::LOCALHOST, PORT)),
         };
         let request_memory = self.plan.databases.as_ref().and_then(|plan| plan.request_memory);
+        let (listed_servers, mut defaults) =
+            (self.listed_servers(host), self.plan.defaults.clone());
+        if !listed_servers.is_empty() {
+            defaults.expect = 0;
+        }
         let cluster = ClusterOptions {
             release: self.release_of(host),
             name: host_state.plan.name.clone(),
@@ -203,8 +208,9 @@ impl World {
                 != AddressKnowledge::Configured,
             seeds,
             seed_sources,
+            listed_servers,
             multicast: host_state.plan.multicast,
-            defaults: self.plan.defaults.clone(),
+            defaults,
             timings: quorate_core::Timings {
                 replace_after: self
                     .plan
@@ -233,14 +239,24 @@ impl World {
         }
     }
 
+    /// The servers from which a host derives how many to expect, instead of being told. It does if the
+    /// plan expects just a majority, and the hosts have each other as seeds.
+    fn listed_servers(&self, host: usize) -> Vec<Vec<SocketAddr>> {
+        let all = Vec::from_iter(self.plan.starting().map(|it| address(it.index)));
+        let lists_all = |it: &HostPlan| {
+            all.iter().all(|address| it.seeds.contains(address))
+                && !matches!(it.address_knowledge, AddressKnowledge::Late(_))
+        };
+        let derives = self.plan.defaults.expect as usize == all.len() / 2 + 1
+            && all.contains(&address(host))
+            && self.plan.starting().all(lists_all);
+        if derives { all.into_iter().map(|address| vec![address]).collect() } else { Vec::new() }
+    }
+
     fn join_options(&self, host: usize) -> JoinOptions {
         let (merges, bit) = (self.plan.merges, 1 << host);
-        let is_targeted = merges.targeted & bit != 0;
-        let targets =
-            if is_targeted { (0..self.hosts.len()).map(address).collect() } else { Vec::new() };
         JoinOptions {
             auto_archive: merges.auto_archive & bit != 0,
-            targets,
             zone: self
                 .plan
                 .placement

@@ -75,3 +75,19 @@ fn member_list_without_multicast_forms_one_cluster() {
     let mut nodes = lab.nodes_with(3, ["--config", &file]);
     lab.start(&mut nodes);
 }
+
+#[test]
+fn listed_server_that_is_cut_off_forms_no_cluster_of_its_own() {
+    let lab = Lab::bridged(3);
+    lab.partition(&[3]);
+    let mut nodes = lab.nodes_with(3, ["--join", "10.77.0.1,10.77.0.2,10.77.0.3"]);
+    nodes.iter_mut().for_each(Node::start);
+    lab.await_cluster(&nodes[..2]);
+    nodes[0].run_ok(&["db", "create", "shop"]);
+    let view = lab.wait_until(&nodes[2], "answers", |_| true);
+    assert_eq!(view.cluster, None);
+    let (_, status) = nodes[2].run(&["status"]);
+    assert!(status.contains("needs a majority of the listed servers"), "{status}");
+    lab.heal();
+    lab.await_cluster(&nodes);
+}

@@ -43,7 +43,7 @@ pub enum Event {
         /// The id of the cluster with which this one cannot merge.
         other: ClusterId,
         /// Why the single-server side cannot import its databases, or that one side has recorded
-        /// the other as dissolved. `None` if the only obstacle is that both have several servers.
+        /// the other as dissolved. `None` if neither is a single server that has looked for the other.
         conflict: Option<Rejection>,
     },
     /// This single-server cluster is dissolving in order to import its databases `into` another.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::configuration::{Addresses, ConfigCommand, OperatorChange};
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, PersistId};
-use crate::wire::Content;
+use crate::wire::Outline;
 use crate::{SeedSource, Usage};
 
 /// An event that the driver passes to [`crate::Cluster::handle`].
@@ -58,9 +58,8 @@ pub enum Input {
         addrs: Vec<SocketAddr>,
         /// The state of every source.
         sources: Vec<SeedSource>,
-        /// The addresses that the operator has told the node to join: the new
-        /// [`JoinOptions::targets`](super::JoinOptions::targets).
-        join_targets: Vec<SocketAddr>,
+        /// The new [`ClusterOptions::listed_servers`](super::ClusterOptions::listed_servers).
+        listed_servers: Vec<Vec<SocketAddr>>,
     },
     /// An operator command. It gets exactly one [`Output::Reply`](super::Output::Reply), with the
     /// same `id`.
@@ -68,9 +67,11 @@ pub enum Input {
     /// The result of an [`Output::CheckSpace`](super::Output::CheckSpace): whether the disk has
     /// room.
     SpaceChecked { is_sufficient: bool },
-    /// The result of the [`Output::CheckContent`](super::Output::CheckContent) with this `link` and
-    /// `log`.
-    ContentChecked { link: LinkId, log: LogId, content: Content },
+    /// The result of the [`Output::Outline`](super::Output::Outline) for `log`; `None` if the replica
+    /// cannot be read.
+    Outlined { log: LogId, outline: Option<Outline> },
+    /// The result of the [`Output::Compare`](super::Output::Compare) with this `link` and `log`.
+    Compared { link: LinkId, log: LogId, is_included: bool },
 }
 
 /// Why a dial failed.

@@ -31,6 +31,9 @@ pub struct ClusterOptions {
     pub seeds: Vec<SocketAddr>,
     /// The sources of `seeds` and their state; [`Input::Seeds`](super::Input::Seeds) replaces them.
     pub seed_sources: Vec<SeedSource>,
+    /// The servers that the sources name, each with the addresses at which it may listen. A name that
+    /// does not resolve has none. [`Input::Seeds`](super::Input::Seeds) replaces them.
+    pub listed_servers: Vec<Vec<SocketAddr>>,
     /// Whether to send and process multicast announcements.
     pub multicast: bool,
     /// Cluster-wide defaults, used if this node bootstraps the cluster.
@@ -59,6 +62,7 @@ impl ClusterOptions {
             use_announce_source_ip: false,
             seeds: Vec::new(),
             seed_sources: Vec::new(),
+            listed_servers: Vec::new(),
             multicast: true,
             defaults: Defaults::default(),
             timings: Timings::default(),
@@ -148,10 +152,6 @@ impl Default for Timings {
 pub struct JoinOptions {
     /// Whether conflicting databases may be archived without an operator's request.
     pub auto_archive: bool,
-    /// The addresses to join; [`Input::Seeds`](super::Input::Seeds) replaces them. They
-    /// identify the cluster whose data the operator wants, and are dialled only if they are also
-    /// seeds.
-    pub targets: Vec<SocketAddr>,
     /// The role to request once after each start. A replica never bootstraps a cluster.
     pub role: Option<Role>,
     /// The registration to request after joining, unless the cluster lists this server by name.
@@ -163,7 +163,7 @@ pub struct JoinOptions {
 
 impl Default for JoinOptions {
     fn default() -> Self {
-        Self { auto_archive: true, targets: Vec::new(), role: None, registration: None, zone: None }
+        Self { auto_archive: true, role: None, registration: None, zone: None }
     }
 }
 

@@ -40,10 +40,12 @@ pub enum Output {
     /// Check that the disk can hold these replicas a second time, as an import needs. Then send
     /// [`Input::SpaceChecked`](super::Input::SpaceChecked). The list is never empty.
     CheckSpace(Vec<(LogId, Generation)>),
-    /// Examine the `live` files of the replica of `log`, which has been written, for another
-    /// cluster that considers a merge. Then send
-    /// [`Input::ContentChecked`](super::Input::ContentChecked) with the same `link` and `log`.
-    CheckContent { link: LinkId, log: LogId, live: Generation },
+    /// Describe the content of the `live` files of the replica of `log`, and send
+    /// [`Input::Outlined`](super::Input::Outlined).
+    Outline { log: LogId, live: Generation },
+    /// Find out whether the `live` files of the replica of `log` have all content that `digest`
+    /// describes. Then send [`Input::Compared`](super::Input::Compared) with the same `link` and `log`.
+    Compare { link: LinkId, log: LogId, live: Generation, digest: Bytes },
     /// Something to which a host with logs of its own must react.
     Notice(Notice),
     /// An event for logs and clients.

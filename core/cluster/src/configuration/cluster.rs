@@ -32,7 +32,8 @@ pub struct Defaults {
     pub roles: BTreeMap<String, Role>,
     /// `distributed.autoRemoveOfflineServers`: when an unreachable dynamic server is removed.
     pub auto_remove: AutoRemove,
-    /// No database can be created until the cluster has had this many servers at once.
+    /// No database can be created until the cluster has had this many servers at once. In a node's
+    /// options, zero stands for a majority of its listed servers.
     pub expect: u32,
 }
 

@@ -101,7 +101,7 @@ impl DatabaseMap {
     }
 
     /// The existing name that equals `name` if the case of ASCII letters is ignored.
-    pub(super) fn similar_name(&self, name: &str) -> Option<&str> {
+    pub(crate) fn similar_name(&self, name: &str) -> Option<&str> {
         self.by_lowercase.get(&name.to_ascii_lowercase()).map(Arc::as_ref)
     }
 

@@ -4,7 +4,8 @@
 //! supplies an address to dial and may delay a bootstrap for a bounded time. Everything else is
 //! learned over links.
 //!
-//! No protocol can keep nodes that do not reach each other from bootstrapping separate clusters.
+//! Without a list of servers, nothing can keep nodes that do not reach each other from bootstrapping
+//! separate clusters.
 //! That is safe, because each has its own id and they merge when they meet. But a merge restarts
 //! nodes, and may need an operator once both clusters have data. So a node bootstraps only after it
 //! has searched for `Timings::bootstrap_wait` and has no sign that another cluster exists or is
@@ -20,6 +21,7 @@ use super::Action;
 use crate::configuration::{ConfigCommand, Role};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, NodeId};
 use crate::peers::dialer::Dialer;
+use crate::peers::seeds::RollCall;
 use crate::raft::Raft;
 use crate::storage::RecoveredLog;
 use crate::time::Time;
@@ -123,7 +125,7 @@ impl Discovery {
     pub(crate) fn on_datagram(
         &mut self,
         cx: &mut Context,
-        dialer: &Dialer,
+        dialer: &mut Dialer,
         from: SocketAddr,
         bytes: &[u8],
     ) -> bool {
@@ -151,6 +153,9 @@ impl Discovery {
             return is_other;
         }
         self.record_sighting(cx, &announce, address);
+        if let Some(cluster) = announce.cluster {
+            dialer.on_announced(cx, cluster);
+        }
 
         // Members announce themselves less often than a new node waits before it bootstraps, so
         // they answer it at once. One multicast answer serves all seekers, so at most four are sent
@@ -228,6 +233,11 @@ impl Discovery {
             return None;
         }
         let cluster = ClusterId(cx.random_id());
+        let mut defaults = Box::new(cx.options.defaults.clone());
+        // A peer that this node has counted may still join another cluster.
+        if let Some(listed) = RollCall::take(cx, dialer) {
+            defaults.expect = listed.majority();
+        }
         let command = ConfigCommand::Bootstrap {
             cluster,
             secret: ClusterSecret(cx.random_id()),
@@ -236,7 +246,7 @@ impl Discovery {
             name: cx.name(),
             addresses: cx.options.addresses.clone(),
             incarnation: cx.identity.incarnation(),
-            defaults: Box::new(cx.options.defaults.clone()),
+            defaults,
             // Stragglers of this machine's former clusters may find no other record of their end.
             // Test: `straggler_follows_a_server_that_bootstrapped_after_the_dissolution`.
             dissolved_from: cx.identity.dissolved_from.clone(),
@@ -271,13 +281,15 @@ fn send_announce(cx: &mut Context) {
 
 /// Why the discovery sources keep this node from bootstrapping, if they do.
 pub(crate) fn bootstrap_blocker(cx: &View, dialer: &Dialer) -> Option<BootstrapBlocker> {
-    if cx.state != State::Discovering || cx.options.seed_sources.is_empty() {
+    if cx.state != State::Discovering {
         return None;
     }
-    let is_own =
-        |seed: &SocketAddr| *seed == cx.options.addresses.node || dialer.is_own_address(*seed);
-    let is_listed = cx.options.seeds.iter().any(is_own);
-    BootstrapBlocker::find(&cx.options.seed_sources, !cx.links.peers().is_empty(), is_listed)
+    let is_listed = cx.options.seeds.iter().any(|seed| dialer.leads_to_self(cx, *seed));
+    let has_peers = !cx.links.peers().is_empty();
+    BootstrapBlocker::find(&cx.options.seed_sources, has_peers, is_listed).or_else(|| {
+        let is_minority = !RollCall::take(cx, dialer)?.has_majority();
+        is_minority.then_some(BootstrapBlocker::MajorityUnreachable)
+    })
 }
 
 #[cfg(test)]

@@ -180,6 +180,7 @@ impl ImportSource {
                 && other.databases > 0
                 && other.coordinator.is_some()
                 && other.survivor == Some(Side::Remote)
+                && other.is_sought
                 && !config.reservations.contains_key(&other.cluster)
         };
         others.values().filter(eligible).min_by_key(|other| {

@@ -15,6 +15,7 @@
 //! | `shutdown` | When can this node stop without taking a quorum with it? | The stopping node |
 //! | `damage` | When may a node with a damaged log start afresh? | That node, and each leader |
 //! | `remote` | Which other clusters are there, and which survives a merge? | Every member |
+//! | `search` | Has this node looked for that cluster itself? | Every member |
 //! | `merge` | When is an empty cluster told to dissolve? | The surviving coordinator |
 //! | `import` | When does this cluster move its databases to another? | The source's coordinator |
 //! | `conflict` | Which databases may be archived for that? | The source's coordinator |
@@ -67,6 +68,7 @@ mod import;
 mod join;
 mod merge;
 mod remote;
+mod search;
 mod shutdown;
 mod split;
 mod standing;
@@ -85,6 +87,7 @@ pub(super) use self::context::LifecycleContext;
 pub(super) use self::discovery::{Discovery, bootstrap_blocker};
 pub(super) use self::dissolution::follow_dissolution;
 pub(super) use self::join::{JoinState, confirm_return};
+pub(super) use self::search::ignores;
 pub(super) use self::shutdown::must_stop_last;
 pub(super) use self::standing::Standing;
 
@@ -140,6 +143,10 @@ impl Lifecycle {
         // Tell each damaged peer which logs can do without it.
         let damaged = self.vouchers.update(&cx.view(), cx.replicas);
         actions.extend(damaged.into_iter().map(Action::SendInfo));
+        // `PeerInfo::ignores_you` changes with time alone.
+        let own = cx.identity.cluster;
+        let foreign = cx.links.matching(|link| link.cluster().is_some_and(|it| Some(it) != own));
+        actions.extend(foreign.into_iter().map(Action::SendInfo));
         // A peer's report of a dissolution is checked when it arrives, but the answer also depends
         // on local state that changes later, such as how long there has been no coordinator.
         let follow = || cx.links.peers().into_keys().find_map(|peer| follow_dissolution(cx, peer));
@@ -186,6 +193,7 @@ impl Lifecycle {
             self.joining.next_request = now;
         }
         self.import.in_flight.take_if(|request| request.link == link);
+        self.import.resolver.comparisons.link_down(link);
         self.merge.link_down(link);
     }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::LifecycleContext;
+use super::search::{has_sought, ignores};
 use crate::configuration::{Absorption, Rejection};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
 use crate::version::ClusterVersion;
@@ -31,6 +32,8 @@ pub(super) struct RemoteCluster {
     /// The cluster that remains if the two merge by absorption or by a plain import. `None` if they
     /// cannot, or if this node has no configuration.
     pub survivor: Option<Side>,
+    /// Whether this node has looked for it. If not, only an operator moves databases there.
+    pub is_sought: bool,
 }
 
 /// One of the two clusters in a merge.
@@ -51,12 +54,21 @@ fn survivor(cx: &LifecycleContext, other: ClusterId, info: &PeerInfo) -> Option<
         // Test: `the_cluster_with_a_database_survives_whatever_its_id`.
         (true, false) => true,
         (false, true) => false,
-        // Only a single server can import its databases into the other cluster.
-        (true, true) => match (config.servers.len() == 1, info.servers == 1) {
-            (false, false) => return None,
-            (true, true) => config.cluster < other,
-            (_, is_other_single) => is_other_single,
-        },
+        // Only a single server can import its databases into the other cluster, and only if it has
+        // looked for that.
+        (true, true) => {
+            let is_ignored = ignores(&cx.view(), cx.dialer, other);
+            // Before the gate, the other side cannot be told that it would have to move instead.
+            if is_ignored && cx.identity.cluster_version < ClusterVersion::SAFE_DEFAULTS {
+                return None;
+            }
+            let can_other_move = info.servers == 1 && !info.ignores_you;
+            match (config.servers.len() == 1 && !is_ignored, can_other_move) {
+                (false, false) => return None,
+                (true, true) => config.cluster < other,
+                (_, can_other_move) => can_other_move,
+            }
+        }
         // A recovered cluster survives its predecessor, whose servers follow it one by one.
         (false, false) if absorption_of(cx, other) == Some(Absorption::Abandoned) => true,
         (false, false) if info.your_cluster == Some(Absorption::Abandoned) => false,
@@ -118,6 +130,7 @@ pub(super) fn clusters_on_links(
                 coordinator: info.coordinator,
                 our_status: info.your_cluster,
                 survivor: survivor(cx, cluster, info),
+                is_sought: has_sought(&cx.view(), cx.dialer, cluster),
             };
             others.insert(cluster, other);
         }

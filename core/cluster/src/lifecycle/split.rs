@@ -17,8 +17,8 @@ use crate::configuration::{Absorption, Rejection};
 use crate::ids::ClusterId;
 use crate::marks::sometimes;
 
-/// The cause of the split with each other cluster. `None` means only that both have several
-/// servers.
+/// The cause of the split with each other cluster. `None` means only that neither is a single
+/// server that has looked for the other.
 pub(super) type Splits = BTreeMap<ClusterId, Option<Rejection>>;
 
 /// Brings `splits` up to date, and emits an event for each that is new or has a new cause.

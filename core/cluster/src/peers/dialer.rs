@@ -8,11 +8,11 @@
 //! An address has at most one dial in flight. Its backoff starts at `Timings::redial` and doubles
 //! with each failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::ids::NodeId;
+use crate::ids::{ClusterId, NodeId};
 use crate::lifecycle::Discovery;
 use crate::time::Time;
 use crate::{Context, DialError, Event, Output, State, View};
@@ -30,6 +30,8 @@ const BACKOFF_MAX: u32 = 8;
 const SEEKING_BACKOFF_MAX: u32 = 4;
 /// The most refused addresses that the status lists.
 const REFUSED_LISTED_MAX: usize = 64;
+/// Beyond this many announced clusters, those without a link are forgotten.
+const ANNOUNCED_MAX: usize = 256;
 /// How long a failed handshake counts as recent.
 const REFUSAL_TTL: Duration = Duration::from_secs(5);
 /// The backoff for an address that led to this node itself. It is retried because a load-balanced
@@ -80,10 +82,36 @@ pub(crate) struct Dialer {
     in_flight: BTreeMap<AddressSource, usize>,
     /// When each inbound handshake failed.
     refused_peers: BTreeMap<SocketAddr, Time>,
+    /// The clusters whose announcements this node has received.
+    announced: BTreeSet<ClusterId>,
 }
 
 impl Dialer {
-    pub(crate) fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
+    pub(crate) fn on_announced(&mut self, cx: &View, cluster: ClusterId) {
+        // Those that still exist are announced again within a second.
+        let is_full = self.announced.len() >= ANNOUNCED_MAX;
+        if is_full && !self.was_announced(cluster) {
+            let linked = BTreeSet::from_iter(cx.links.infos().filter_map(|info| info.cluster));
+            self.announced.retain(|it| linked.contains(it));
+        }
+        self.announced.insert(cluster);
+    }
+
+    pub(crate) fn was_announced(&self, cluster: ClusterId) -> bool {
+        self.announced.contains(&cluster)
+    }
+
+    /// Whether `node` advertises `addr`, or has answered there.
+    pub(crate) fn leads_to(&self, cx: &View, addr: SocketAddr, node: NodeId) -> bool {
+        cx.links.address(node) == Some(addr) || self.node_at(addr) == Some(node)
+    }
+
+    /// The same for this node.
+    pub(crate) fn leads_to_self(&self, cx: &View, addr: SocketAddr) -> bool {
+        addr == cx.options.addresses.node || self.is_own_address(addr)
+    }
+
+    fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
         self.targets.get(&addr)?.node
     }
 

@@ -3,7 +3,13 @@
 //! Finding no cluster proves nothing while discovery does not work. Joining a cluster that was
 //! found anyway, and everything a member does, never depends on the sources.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
+
+use super::dialer::Dialer;
+use crate::View;
 
 /// A source of addresses at which other nodes may be listening.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -52,6 +58,51 @@ pub enum BootstrapBlocker {
     SourceUnavailable,
     /// The node was pointed only at other nodes, and none of them is reachable.
     SeedsUnreachable,
+    /// The node reaches no majority of the listed servers, so the others may bootstrap a cluster too.
+    MajorityUnreachable,
+}
+
+/// How many of the [listed servers](crate::ClusterOptions::listed_servers) a new node reaches.
+///
+/// Unless an operator has said how many servers to expect, a cluster needs a majority of these before
+/// it gets a database. Of servers that list each other, only one group can be that.
+/// Test: `listed_servers_bootstrap_only_with_a_majority`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RollCall {
+    /// The distinct nodes that have answered, and this one whether or not it is listed.
+    present: usize,
+    absent: usize,
+}
+
+impl RollCall {
+    /// `None` if there is no list, or an explicit number of servers to expect.
+    pub(crate) fn take(cx: &View, dialer: &Dialer) -> Option<Self> {
+        if cx.options.defaults.expect > 0 || cx.options.listed_servers.is_empty() {
+            return None;
+        }
+        let peers = cx.links.peers();
+        let (mut present, mut absent) = (BTreeSet::from([cx.id()]), 0);
+        for addresses in &cx.options.listed_servers {
+            if addresses.iter().any(|address| dialer.leads_to_self(cx, *address)) {
+                continue;
+            }
+            let is_at = |node| move |address: &SocketAddr| dialer.leads_to(cx, *address, node);
+            match peers.keys().find(|node| addresses.iter().any(is_at(**node))) {
+                Some(node) => _ = present.insert(*node),
+                None => absent += 1,
+            }
+        }
+        Some(Self { present: present.len(), absent })
+    }
+
+    pub(crate) fn has_majority(self) -> bool {
+        self.present > self.absent
+    }
+
+    /// The number of servers that are a majority.
+    pub(crate) fn majority(self) -> u32 {
+        u32::try_from((self.present + self.absent) / 2 + 1).unwrap_or(u32::MAX)
+    }
 }
 
 impl BootstrapBlocker {

@@ -238,6 +238,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             damaged: false,
             voucher: Default::default(),
             import_conflict: None,
+            ignores_you: false,
         })
     };
     for link in [first, second] {

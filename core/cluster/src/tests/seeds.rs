@@ -26,7 +26,7 @@ fn report(world: &mut World, number: usize, state: SeedSourceState, seeds: &[usi
     let addrs = seeds.iter().map(|seed| world[*seed].config.addresses.node).collect();
     let mut sources = world[number].config.seed_sources.clone();
     sources[0].state = state;
-    world.input(number, Input::Seeds { addrs, sources, join_targets: Vec::new() });
+    world.input(number, Input::Seeds { addrs, sources, listed_servers: Vec::new() });
 }
 
 fn bootstraps(world: &mut World, number: usize) -> bool {
@@ -74,4 +74,41 @@ fn an_unlisted_node_bootstraps_alone_only_with_a_member_list() {
         report(&mut world, 0, OK, &[1]);
         assert_eq!(bootstraps(&mut world, 0), kind == SeedSourceKind::MemberList, "{kind:?}");
     }
+}
+
+/// Stopped machines without multicast. Each lists all, or only the others.
+fn listing_each_other(count: usize, lists_itself: bool, expect: u32) -> World {
+    let mut world = machines(count, &Defaults { expect, ..Defaults::default() });
+    for at in 0..count {
+        let listed = (0..count).filter(|other| lists_itself || *other != at);
+        let seeds = Vec::from_iter(listed.map(|other| world[other].config.addresses.node));
+        let config = &mut world[at].config;
+        config.listed_servers = seeds.iter().map(|seed| vec![*seed]).collect();
+        (config.seeds, config.multicast) = (seeds, false);
+    }
+    world
+}
+
+#[test]
+fn listed_servers_bootstrap_only_with_a_majority() {
+    for lists_itself in [true, false] {
+        let mut world = listing_each_other(5, lists_itself, 0);
+        world.partition(&[0, 1], &[2, 3, 4]);
+        (0..5).for_each(|at| world.start(at));
+        world.converge(SECOND * 10, &[2, 3, 4]);
+        assert_eq!(world.config(2).defaults.expect, 3);
+        assert!(!bootstraps(&mut world, 0) && world.node(1).state() == State::Discovering);
+        let blocker = world.node(0).diagnostics(&()).bootstrap_blocker;
+        assert_eq!(blocker, Some(crate::BootstrapBlocker::MajorityUnreachable));
+        world.heal();
+        world.converge(SECOND * 10, &[0, 1, 2, 3, 4]);
+    }
+}
+
+#[test]
+fn explicit_number_of_servers_replaces_the_majority() {
+    let mut world = listing_each_other(3, true, 1);
+    world.start(0);
+    world.converge(SECOND * 10, &[0]);
+    assert!(world.config(0).expect_met);
 }

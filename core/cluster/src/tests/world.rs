@@ -263,7 +263,9 @@ impl World {
                 self.flushed.extend(own.map(|(link, other)| (link, (at, other))));
                 self.kill(at);
             }
-            Output::CheckSpace(_) | Output::CheckContent { .. } => unreachable!("no replicas"),
+            Output::CheckSpace(_) | Output::Outline { .. } | Output::Compare { .. } => {
+                unreachable!("no replicas")
+            }
         }
     }
 

@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::configuration::Configuration;
-use crate::ids::{ClusterId, ConfigVersion, DatabaseId, NodeId};
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId};
 
 /// The payload of [`super::Packet::Merge`]. Senders retry, so any message may be ignored.
 #[allow(missing_docs)]
@@ -17,8 +18,12 @@ pub enum MergeMessage {
         id: u64,
         /// The databases to describe, matched without regard to case.
         names: Vec<String>,
-        /// Whether to distinguish [`Content::Rows`] from [`Content::Written`], which reads files.
+        /// Set only by release 0.3, which gives up its own data for any database with a table or a
+        /// row. It is never told that there is one.
         check_rows: bool,
+        /// The sender's copies to compare. Needs `ClusterVersion::SAFE_DEFAULTS` on both sides.
+        #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+        outlines: Vec<ShardOutline>,
     },
     /// The responder's description of its own cluster, for the `Inspect` with this `id`.
     Summary { id: u64, summary: ClusterSummary },
@@ -34,7 +39,10 @@ pub enum MergeMessage {
 impl MergeMessage {
     pub(super) fn is_within_bounds(&self) -> bool {
         match self {
-            Self::Inspect { names, .. } => names.len() <= Configuration::DATABASES_MAX,
+            Self::Inspect { names, outlines, .. } => {
+                names.len() <= Configuration::DATABASES_MAX
+                    && outlines.len() <= Configuration::LOGS_MAX
+            }
             Self::Summary { summary, .. } => {
                 summary.databases.len() <= Configuration::DATABASES_MAX
                     && summary.servers.len() <= Configuration::SERVERS_MAX
@@ -57,19 +65,49 @@ pub struct ClusterSummary {
     pub(crate) mode: MergeMode,
     /// The databases that the request has named, as far as they exist.
     pub(crate) databases: Vec<DatabaseSummary>,
+    /// The results for the outlines in the request, as far as they are known yet.
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub(crate) comparisons: Vec<Comparison>,
+}
+
+/// A description of a copy's content, from which the host can tell whether another copy has all of it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Outline {
+    /// The last entry that the content includes.
+    pub at: Index,
+    /// The description, which only the host can read.
+    pub digest: Bytes,
+}
+
+/// The outline of one of the sender's shards.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardOutline {
+    pub(crate) database: String,
+    pub(crate) shard: String,
+    pub(crate) log: LogId,
+    pub(crate) outline: Outline,
+}
+
+/// The answer to a [`ShardOutline`] of `log` up to the entry `at`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Comparison {
+    pub log: LogId,
+    pub at: Index,
+    /// Whether the responder's shard of that name has all of the outlined content.
+    pub is_included: bool,
 }
 
 /// Which databases a cluster may archive in order to join one particular other cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum MergeMode {
-    /// None: automatic archiving is turned off.
+    /// None: automatic archiving is turned off, or this cluster has not looked for the other.
     Disabled,
     /// Only databases that were never written.
     Established,
-    /// Written ones too: a single server that never had other members met the other cluster during
-    /// start-up.
+    /// Also those whose content the other cluster has: a single server that never had other members
+    /// met that cluster during start-up.
     Starting {
-        /// Whether a join target is a server of the other cluster.
+        /// Whether it has looked for the other cluster. Only release 0.3 has this mode otherwise.
         targeted: bool,
     },
     /// Any: an operator has requested the merge.

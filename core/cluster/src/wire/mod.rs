@@ -27,8 +27,8 @@ use crate::raft::{Body, Message, size_of_entry};
 use crate::version::ClusterVersion;
 
 pub use crate::health::HealthReport;
-pub use merge::{ClusterSummary, Content, MergeMessage};
-pub(crate) use merge::{DatabaseSummary, MergeMode};
+pub use merge::{ClusterSummary, Content, MergeMessage, Outline, ShardOutline};
+pub(crate) use merge::{Comparison, DatabaseSummary, MergeMode};
 
 /// Maximum packet size, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -269,6 +269,10 @@ pub struct PeerInfo {
     pub import_conflict: Option<Rejection>,
     /// If the receiver is damaged: the logs that can do without it.
     pub voucher: Voucher,
+    /// Whether the sender is a single server that has not looked for the receiver's cluster, and so
+    /// will not import its databases there. Needs [`ClusterVersion::SAFE_DEFAULTS`] on both sides.
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub ignores_you: bool,
 }
 
 /// A leader's statement that its logs have a quorum without the receiver.

@@ -18,6 +18,7 @@ mod feed;
 
 mod inputs;
 mod interactive;
+mod outline;
 mod sql;
 mod workspace;
 
@@ -252,21 +253,6 @@ impl MemoryEngine {
         // The new file is written without a WAL.
         (copy.at, copy.wal_bytes) = (at, 0);
         copy
-    }
-
-    /// Whether any table has a committed row.
-    #[must_use]
-    pub fn has_rows(&self) -> bool {
-        self.tables.keys().any(|name| name != FEED_TABLE && !self.table(name).is_empty())
-    }
-
-    pub(crate) fn user_content(&self) -> crate::wire::Content {
-        use crate::wire::Content;
-        match (self.has_rows(), self.tables.keys().all(|name| name == FEED_TABLE)) {
-            (true, _) => Content::Rows,
-            (false, true) => Content::NoTables,
-            (false, false) => Content::Written,
-        }
     }
 
     /// The committed rows of a table.

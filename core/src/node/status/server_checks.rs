@@ -155,12 +155,20 @@ impl Inspector<'_> {
             SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
             SeedSourceState::Failed { error } => Some(format!("{}: {error}", source.name)),
         });
-        let unreachable = (blocker == Some(BootstrapBlocker::SeedsUnreachable)).then(|| {
-            "none of the listed nodes is reachable; check their ports, the firewall and this \
-             node's log, which names peers that it has refused, or list this node too if it is the \
-             first of a new cluster"
-                .to_owned()
+        let unreachable = blocker.and_then(|blocker| match blocker {
+            BootstrapBlocker::SourceUnavailable => None,
+            BootstrapBlocker::SeedsUnreachable => Some(
+                "none of the listed nodes is reachable; check their ports, the firewall and this \
+                 node's log, which names peers that it has refused, or list this node too if it is \
+                 the first of a new cluster",
+            ),
+            BootstrapBlocker::MajorityUnreachable => Some(
+                "a new cluster needs a majority of the listed servers, and too few are reachable; \
+                 start them, and check their ports and the firewall. If fewer servers exist, start \
+                 each with --expect and their number",
+            ),
         });
+        let unreachable = unreachable.map(str::to_owned);
         let blocks_bootstrap = blocker.is_some();
         let problems = failing.chain(unreachable);
         own.extend(problems.map(|problem| Cause::DiscoveryFailing { problem, blocks_bootstrap }));

@@ -78,7 +78,9 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::Split { other, obstacle, seen_by, .. } => {
             let other = other.short();
             let why = obstacle.as_ref().map(wording::rejection);
-            let why = why.as_deref().unwrap_or("both have several servers and hold databases");
+            let why = why.as_deref().unwrap_or(
+                "both hold databases, and neither is a single server that has looked for the other",
+            );
             (
                 format!(
                     "cluster {other} has the same group name but was not merged automatically: \

@@ -8,7 +8,6 @@ use crate::ids::LogId;
 use crate::node::Event;
 use crate::node::host::ShardHost;
 use crate::transfer::CopyResult;
-use crate::wire::Content;
 
 impl ShardHost {
     /// Advances transfers, starts those that are needed, and reports local copies to peers.
@@ -66,9 +65,12 @@ impl ShardHost {
                 self.copies.receiver.on_answer(self.now, log, &answer);
                 self.restores.staging_answer(&mut self.common.context(cluster), log, answer);
             }
-            CopyResult::RowsChecked { link, result } => {
-                let content = result.unwrap_or(Content::Unknown);
-                cluster.handle(self.now, ClusterInput::ContentChecked { link, log, content }, self)
+            CopyResult::Outlined { result } => {
+                cluster.handle(self.now, ClusterInput::Outlined { log, outline: result.ok() }, self)
+            }
+            CopyResult::Compared { link, result } => {
+                let is_included = result.unwrap_or(false);
+                cluster.handle(self.now, ClusterInput::Compared { link, log, is_included }, self)
             }
             CopyResult::SpaceChecked { result } => {
                 if let Err(fault) = &result {

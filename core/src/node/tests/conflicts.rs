@@ -1,6 +1,7 @@
 //! Merging clusters whose databases conflict.
 
 use super::*;
+use crate::node::{SeedSource, SeedSourceKind, SeedSourceState};
 
 /// The first machine of the second cluster, where the first cluster has two servers.
 const JOINER: usize = 2;
@@ -15,8 +16,21 @@ fn conflicting_clusters(first: usize, second: usize) -> World {
     world
 }
 
+/// The same, but the second cluster is one server whose rows 0..2 are an older state of the first's.
+fn cluster_and_older_copy(servers: usize) -> World {
+    let (mut world, _) = partitioned_clusters(&[servers, 1]);
+    fill(&mut world, 0, "demo", 0..3);
+    fill(&mut world, servers, "demo", 0..2);
+    world.run(SECOND);
+    world
+}
+
+/// Gives `at` the settings of `--join` with the address of `target`.
 fn set_join_target(world: &mut World, at: usize, target: usize) {
-    world[at].config.join.targets = vec![world[target].config.addresses.node];
+    let (kind, state) = (SeedSourceKind::Join, SeedSourceState::Ok { addresses: 1 });
+    world[at].config.seeds = vec![world[target].config.addresses.node];
+    world[at].config.seed_sources = vec![SeedSource { name: "list".to_owned(), kind, state }];
+    world[at].config.multicast = false;
 }
 
 /// Waits for a machine to dissolve and returns the durable rows of its only archived shard.
@@ -58,7 +72,7 @@ fn await_reservation(world: &mut World) {
 #[test]
 fn a_starting_server_is_not_ready_while_it_may_archive_its_database() {
     for reachable in [true, false] {
-        let mut world = conflicting_clusters(2, 1);
+        let mut world = cluster_and_older_copy(2);
         set_join_target(&mut world, JOINER, 0);
         world.restart(JOINER);
         if reachable {
@@ -72,11 +86,11 @@ fn a_starting_server_is_not_ready_while_it_may_archive_its_database() {
 
 #[test]
 fn a_starting_server_archives_conflicts_and_imports_the_rest() {
-    let mut world = conflicting_clusters(2, 1);
+    let mut world = cluster_and_older_copy(2);
     fill(&mut world, JOINER, "solo", 20..22);
     world.restart(JOINER);
     world.heal();
-    assert_eq!(archived_rows(&mut world, JOINER), rows(10..13));
+    assert_eq!(archived_rows(&mut world, JOINER), rows(0..2));
     await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
     await_keys_everywhere(&mut world, "solo", "main", &rows(20..22));
     let mut events = world.machines.iter().flat_map(|machine| &machine.events);
@@ -85,7 +99,7 @@ fn a_starting_server_archives_conflicts_and_imports_the_rest() {
 
 #[test]
 fn a_server_that_meets_the_cluster_after_startup_keeps_its_data() {
-    let mut world = conflicting_clusters(2, 1);
+    let mut world = cluster_and_older_copy(2);
     set_join_target(&mut world, JOINER, 0);
     world.restart(JOINER);
     world.run(SECOND * 11);
@@ -95,7 +109,9 @@ fn a_server_that_meets_the_cluster_after_startup_keeps_its_data() {
 #[test]
 fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
     for recovered in [false, true] {
-        let mut world = conflicting_clusters(2, 2);
+        let (mut world, _) = partitioned_clusters(&[2, 2]);
+        fill(&mut world, 0, "demo", 0..3);
+        fill(&mut world, JOINER, "demo", 0..2);
         // Only a server without the tie-breaker needs a recovery.
         let yield_tie = Command::Change(ConfigCommand::SetTieBreakers(vec!["n3".to_owned()]));
         world.command(JOINER, if recovered { yield_tie } else { remove("n3") });
@@ -114,17 +130,17 @@ fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
 
 #[test]
 fn opting_out_prevents_archiving() {
-    let mut world = conflicting_clusters(2, 1);
+    let mut world = cluster_and_older_copy(2);
     world[JOINER].config.join.auto_archive = false;
     world.restart(JOINER);
     assert_stays_split(&mut world, JOINER);
 }
 
 #[test]
-fn a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later() {
+fn a_cluster_that_lacks_rows_does_not_win_even_if_it_gains_them_later() {
     let (mut world, _) = partitioned_clusters(&[2, 1]);
     fill(&mut world, 0, "demo", 0..0);
-    fill(&mut world, JOINER, "demo", 10..13);
+    fill(&mut world, JOINER, "demo", 1..2);
     world.restart(JOINER);
     assert_stays_split(&mut world, JOINER);
     assert_done(&insert_into(&mut world, 0, "demo", 1));
@@ -145,18 +161,72 @@ fn a_written_database_without_tables_does_not_replace_data() {
 }
 
 #[test]
-fn of_two_single_servers_only_one_that_points_at_the_other_gives_way() {
-    for (joiner, target, archived, kept) in [(0, 1, 0..3, 10..13), (1, 0, 10..13, 0..3)] {
-        let mut world = conflicting_clusters(1, 1);
-        world[joiner].config.join.targets = vec![([127, 0, 0, 9], 1).into()];
-        world.restart(joiner);
+fn starting_server_keeps_rows_that_the_cluster_lacks() {
+    for cluster_rows in [0..1, 1..50] {
+        let (mut world, _) = partitioned_clusters(&[2, 1]);
+        fill(&mut world, JOINER, "demo", 0..20);
+        fill(&mut world, 0, "demo", cluster_rows);
+        set_join_target(&mut world, JOINER, 0);
+        world.restart(JOINER);
+        assert_stays_split(&mut world, JOINER);
+    }
+}
+
+#[test]
+fn of_two_single_servers_only_the_older_state_gives_way() {
+    for rows_of_second in [2, 3] {
+        let (mut world, _) = partitioned_clusters(&[1, 1]);
+        fill(&mut world, 0, "demo", 0..3);
+        fill(&mut world, 1, "demo", 0..rows_of_second);
+        (0..2).for_each(|at| world.restart(at));
         world.heal();
-        world.run(SECOND * 5);
-        assert_eq!(world[joiner].stopped, None);
-        set_join_target(&mut world, joiner, target);
-        world.restart(joiner);
-        assert_eq!(archived_rows(&mut world, joiner), rows(archived));
-        await_keys_everywhere(&mut world, "demo", "main", &rows(kept));
+        world.wait(SECOND * 14, |w| (0..2).any(|at| w[at].stopped.is_some()));
+        assert!(world[0].stopped.is_none() || rows_of_second == 3 && world[1].stopped.is_none());
+        await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
+    }
+}
+
+#[test]
+fn write_after_the_comparison_cancels_the_merge() {
+    let mut world = cluster_and_older_copy(2);
+    world.restart(JOINER);
+    world.heal();
+    await_reservation(&mut world);
+    world[JOINER].engine = SECOND / 5;
+    assert_done(&insert_into(&mut world, JOINER, "demo", 77));
+    assert_stays_split(&mut world, JOINER);
+}
+
+#[test]
+fn server_that_has_not_looked_for_a_cluster_stays_out_of_it() {
+    for database in ["demo", "staging"] {
+        let (mut world, _) = partitioned_clusters(&[3, 1]);
+        fill(&mut world, 0, "demo", 0..3);
+        fill(&mut world, 3, database, 0..2);
+        set_join_target(&mut world, 3, 3);
+        set_join_target(&mut world, 0, 3);
+        [0, 3].into_iter().for_each(|at| world.restart(at));
+        world.heal();
+        world.run(SECOND * 12);
+        assert_eq!((&world[3].stopped, world.config(0).servers.len()), (&None, 3));
+        assert_eq!([0, 3].map(|at| world.status(at).split_with.len()), [1, 1]);
+        assert_matches!(request_merge(&mut world, 3, 0), CommandReply::Done { .. });
+        assert_matches!(world.await_stop(SECOND * 14, 3), StopReason::Dissolved { .. });
+    }
+}
+
+#[test]
+fn of_two_single_servers_the_one_that_has_looked_imports_its_databases() {
+    for joiner in 0..2 {
+        let (mut world, _) = partitioned_clusters(&[1, 1]);
+        for at in 0..2 {
+            fill(&mut world, at, &format!("db{at}"), 0..3);
+            set_join_target(&mut world, at, 1 - joiner);
+            world.restart(at);
+        }
+        world.heal();
+        assert_matches!(world.await_stop(SECOND * 14, joiner), StopReason::Dissolved { .. });
+        assert_eq!(world[1 - joiner].stopped, None);
     }
 }
 
@@ -261,8 +331,9 @@ fn three_clusters_that_give_way_in_a_cycle_do_not_wait_forever() {
 fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive() {
     for operations in 0..8 {
         let mut world = conflicting_clusters(2, 1);
-        world.restart(JOINER);
         world.heal();
+        world.run(SECOND * 3);
+        request_merge(&mut world, JOINER, 0);
         await_reservation(&mut world);
         world[JOINER].written = 0;
         world[JOINER].crash_after = Some(operations);
@@ -279,6 +350,11 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
         world[JOINER].crash_after = None;
         world.start(JOINER);
         writes.push((999, world.sql(JOINER, "demo", Op::Write, insert(999))));
+        // The request is lost with the process, unless the dissolution is in the log.
+        world.run(SECOND * 3);
+        if world[JOINER].stopped.is_none() {
+            request_merge(&mut world, JOINER, 0);
+        }
         let archived = BTreeSet::from_iter(archived_rows(&mut world, JOINER));
         writes.retain(|(_, id)| world[JOINER].sql_replies.get(id).is_some_and(is_success));
         let mut acknowledged = writes.iter().map(|(key, _)| *key).chain(10..13);
@@ -289,7 +365,7 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
 
 #[test]
 fn reservation_is_released_when_both_clusters_have_dropped_their_databases() {
-    let mut world = conflicting_clusters(2, 1);
+    let mut world = cluster_and_older_copy(2);
     // Of two empty clusters, the one with the smaller id survives.
     assert!(world.config(JOINER).cluster < world.config(0).cluster);
     world.restart(JOINER);
@@ -306,7 +382,7 @@ fn reservation_is_released_when_both_clusters_have_dropped_their_databases() {
 
 #[test]
 fn a_reservation_without_databases_expires_when_its_server_disappears() {
-    let mut world = conflicting_clusters(2, 1);
+    let mut world = cluster_and_older_copy(2);
     world.restart(JOINER);
     world.heal();
     await_reservation(&mut world);
@@ -317,7 +393,7 @@ fn a_reservation_without_databases_expires_when_its_server_disappears() {
 
 #[test]
 fn a_reservation_without_databases_expires_after_its_cluster_was_absorbed() {
-    let mut world = conflicting_clusters(1, 1);
+    let mut world = cluster_and_older_copy(1);
     // The release cannot be proposed together with the absorption.
     world[0].config.limits.uncommitted_max = 1;
     world.restart(0);

@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use crate::lock;
 use crate::runtime::engines::EngineClosed;
 use crate::snapshot::{CopyFiles, IncomingFile, PreviousNodeCache};
-use crate::sqlite::{panic_to_fault, user_content};
+use crate::sqlite::{outline, panic_to_fault};
 
 /// The result of a [`CopyCall`], tagged with its shard's log.
 pub(crate) type CopyResponse = (LogId, CopyResult);
@@ -306,9 +306,12 @@ impl Receiver {
                 files.discard(log)?;
                 None
             }
-            CopyCall::CheckRows { link, live } => Some(CopyResult::RowsChecked {
+            CopyCall::Outline { live } => {
+                Some(CopyResult::Outlined { result: outline::of(&files.copy(log, *live)) })
+            }
+            CopyCall::Compare { link, live, digest } => Some(CopyResult::Compared {
                 link: *link,
-                result: user_content(&files.copy(log, *live)),
+                result: outline::is_included(&files.copy(log, *live), digest),
             }),
             CopyCall::CheckSpace { copies } => {
                 Some(CopyResult::SpaceChecked { result: files.check_import_space(copies) })
@@ -350,7 +353,8 @@ fn failure_response(call: &CopyCall, fault: Fault) -> Option<CopyResult> {
         CopyCall::InstallStaged { stage, .. } => {
             CopyResult::Installed { stage, result: Err(fault) }
         }
-        CopyCall::CheckRows { link, .. } => CopyResult::RowsChecked { link, result: Err(fault) },
+        CopyCall::Outline { .. } => CopyResult::Outlined { result: Err(fault) },
+        CopyCall::Compare { link, .. } => CopyResult::Compared { link, result: Err(fault) },
         CopyCall::CheckSpace { .. } => CopyResult::SpaceChecked { result: Err(fault) },
         CopyCall::Import { .. } => CopyResult::Imported { result: Err(fault) },
         _ => CopyResult::ReceiveFailed { transfer: transfer_of(call)?, fault },

@@ -13,7 +13,7 @@ pub(super) mod reindex;
 pub(crate) mod snapshot;
 pub(crate) mod sync;
 pub(crate) mod temp;
-pub(crate) mod user_rows;
+pub(crate) mod user_tables;
 pub(crate) mod view;
 pub(crate) mod wal;
 mod wal_limit;

@@ -30,15 +30,19 @@ pub(crate) fn content_hash(conn: &Connection) -> Result<ContentHash, Fault> {
 
 /// Hashes the state that the open transaction of `conn` sees.
 pub(crate) fn hash_in_transaction(conn: &Connection) -> Result<ContentHash, Fault> {
-    hash(conn).map_err(|error| match error {
+    hash(conn).map_err(table_fault)
+}
+
+pub(super) fn table_fault(error: TableError) -> Fault {
+    match error {
         TableError::Sql(error) => fault(error),
         TableError::Unsupported(reason) => Fault::Corrupt(reason),
-    })
+    }
 }
 
 fn hash(conn: &Connection) -> Result<ContentHash, TableError> {
     let meta = read_meta(conn)?;
-    let mut sink = Sink { hasher: Hasher::new(), buffer: Vec::with_capacity(2 * BUFFER_BYTES) };
+    let mut sink = Sink::new();
     sink.value(ValueRef::Integer(i64::from(meta.foreign_keys)));
     for pragma in ["PRAGMA user_version", "PRAGMA application_id"] {
         let number: i64 = conn.query_row(pragma, [], |row| row.get(0))?;
@@ -46,10 +50,9 @@ fn hash(conn: &Connection) -> Result<ContentHash, TableError> {
     }
     let names = hash_schema(conn, &mut sink)?;
     for name in names {
-        table(conn, &TableInfo::load(conn, &name)?, &mut sink)?;
+        table(conn, &TableInfo::load(conn, &name)?, i64::MAX, &mut sink)?;
     }
-    sink.flush();
-    Ok(ContentHash { at: meta.at, hash: *sink.hasher.finalize().as_bytes() })
+    Ok(ContentHash { at: meta.at, hash: sink.finish() })
 }
 
 /// Hashes the schema and returns the sorted names of the tables that store rows.
@@ -76,7 +79,13 @@ fn hash_schema(conn: &Connection, sink: &mut Sink) -> rusqlite::Result<Vec<Strin
     Ok(names)
 }
 
-fn table(conn: &Connection, table: &TableInfo, sink: &mut Sink) -> rusqlite::Result<()> {
+/// Hashes the first `limit` rows of a table, and returns how many there were.
+pub(super) fn table(
+    conn: &Connection,
+    table: &TableInfo,
+    limit: i64,
+    sink: &mut Sink,
+) -> rusqlite::Result<i64> {
     sink.value(ValueRef::Text(table.name.as_bytes()));
     let order = match &table.rowid {
         Some(rowid) => rowid.clone(),
@@ -86,23 +95,34 @@ fn table(conn: &Connection, table: &TableInfo, sink: &mut Sink) -> rusqlite::Res
     let mut statement = conn.prepare(&format!("{} ORDER BY {order}", table.select()))?;
     let mut rows = statement.query([])?;
     let mut count: i64 = 0;
-    while let Some(row) = rows.next()? {
+    while count < limit
+        && let Some(row) = rows.next()?
+    {
         for column in 0..width {
             sink.value(row.get_ref(column)?);
         }
         count += 1;
     }
     sink.value(ValueRef::Integer(count));
-    Ok(())
+    Ok(count)
 }
 
-struct Sink {
+pub(super) struct Sink {
     hasher: Hasher,
     buffer: Vec<u8>,
 }
 
 impl Sink {
-    fn value(&mut self, value: ValueRef<'_>) {
+    pub(super) fn new() -> Self {
+        Self { hasher: Hasher::new(), buffer: Vec::with_capacity(2 * BUFFER_BYTES) }
+    }
+
+    pub(super) fn finish(mut self) -> [u8; 32] {
+        self.flush();
+        *self.hasher.finalize().as_bytes()
+    }
+
+    pub(super) fn value(&mut self, value: ValueRef<'_>) {
         effects::put_value(&mut self.buffer, value);
         if self.buffer.len() >= BUFFER_BYTES {
             self.flush();

@@ -11,6 +11,7 @@ pub(crate) mod expressions;
 pub(crate) mod fts_merge;
 pub(crate) mod hash;
 pub(crate) mod normalize;
+pub(crate) mod outline;
 pub(crate) mod schema;
 pub(crate) mod sequences;
 pub(crate) mod spool;

@@ -57,7 +57,8 @@ pub(crate) struct Start {
     #[arg(help_heading = "Cluster")]
     pub(super) join: Vec<String>,
     /// Refuse to create the first database until N servers have been members at the same time. Only
-    /// the bootstrapping node's value counts, so pass it to all initial nodes [default: 0]
+    /// the bootstrapping node's value counts, so pass it to all initial nodes [default: a
+    /// majority of the servers that --join, --discover or --config lists; with multicast, 1]
     #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
     #[arg(help_heading = "Cluster")]
     pub(super) expect: Option<u32>,
@@ -250,7 +251,6 @@ impl Membership {
         });
         JoinOptions {
             auto_archive: !self.no_auto_archive,
-            targets: Vec::new(),
             role,
             registration,
             zone: self.zone.clone().filter(|zone| !zone.is_empty()),

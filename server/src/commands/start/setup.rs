@@ -221,7 +221,8 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
                 "--expect {expect}: a cluster has at most {max} servers"
             )));
         }
-        settings.defaults.expect = expect;
+        // Zero stands for the default, which depends on the listed servers.
+        settings.defaults.expect = expect.max(1);
     }
     if let Some(strategy) = args.membership.join_options().registration {
         settings.defaults.new_node_strategy = strategy;

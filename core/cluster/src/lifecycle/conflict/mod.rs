@@ -20,10 +20,12 @@
 //! the shards and lets the removed servers rejoin, which they keep requesting.
 //! Test: `removed_servers_rejoin_when_a_merge_is_interrupted`.
 //!
-//! `resolver` holds the state and its timeouts, `policy` is the pure rule for step 1, and
-//! `inspection` produces summaries. This file sends the messages and proposes the commands.
+//! `resolver` holds the state and its timeouts, `policy` is the pure rule for step 1,
+//! `inspection` produces summaries, and `outline` compares content.
+//! This file sends the messages and proposes the commands.
 
 mod inspection;
+mod outline;
 mod policy;
 mod resolver;
 
@@ -35,7 +37,7 @@ use crate::configuration::{
     RemoveReason, ServerStatus,
 };
 use crate::ids::{ClusterId, LinkId, NodeId};
-use crate::wire::{ClusterSummary, MergeMessage, MergeMode, Packet};
+use crate::wire::{ClusterSummary, Content, MergeMessage, MergeMode, Packet};
 use crate::{CommandError, MergeError, NoQuorum, State, configuration};
 
 pub(crate) use self::resolver::{MergePlan, Resolver};
@@ -103,10 +105,19 @@ impl Resolver {
         let (now, is_coordinator) = (cx.now, cx.view().is_coordinator());
         match message {
             _ if crate::is_untrusted(&cx.view(), link) => {}
-            MergeMessage::Inspect { id, names, check_rows } => {
+            // Without a coordinator, this node's configuration may be arbitrarily old.
+            MergeMessage::Inspect { .. } if cx.view().known_coordinator().is_none() => {}
+            MergeMessage::Inspect { id, names, check_rows, outlines } => {
                 let mut summary = self.summarize(cx, &config, cluster);
                 inspection::keep_databases(&mut summary, &names);
-                self.inspections.begin(cx, link, id, summary, check_rows);
+                for database in &mut summary.databases {
+                    if check_rows && database.content == Content::Written {
+                        database.content = Content::NoTables;
+                    }
+                }
+                let compare = |asked| self.comparisons.poll(cx, &config, link, asked);
+                summary.comparisons = outlines.into_iter().filter_map(compare).collect();
+                cx.send_packet(link, &Packet::Merge(MergeMessage::Summary { id, summary }));
             }
             MergeMessage::Summary { id, summary } => self.on_summary(now, from, id, summary),
             // The sender's cluster is about to give way to this one: see `prepare_merge`. The
@@ -157,14 +168,17 @@ impl Resolver {
         self.expire(now, |cluster| candidates.contains_key(&cluster));
         for (&cluster, other) in &candidates {
             let local = self.summarize(cx, config, cluster);
-            // Checking for rows reads files, and only the rule for a starting server needs it.
-            let check_rows = matches!(local.mode, MergeMode::Starting { .. });
-            self.compare(now, cluster, local);
+            // Comparing content reads files, and only the rule for a starting server needs it.
+            let is_starting = matches!(local.mode, MergeMode::Starting { .. });
+            let remote = self.summary(cluster).filter(|_| is_starting).cloned();
+            let (superseded, outlines) =
+                remote.map(|it| self.outlines.evaluate(cx, config, &it)).unwrap_or_default();
+            self.compare(now, cluster, local, &superseded);
             let source = other.coordinator.and_then(|it| self.poll_source(now, cluster, it));
             let Some(source) = source else { continue };
             let (id, names) = (cx.requests.next_id(), config.databases.keys().cloned().collect());
             if let Some(link) = cx.link_or_dial(source) {
-                let request = MergeMessage::Inspect { id, names, check_rows };
+                let request = MergeMessage::Inspect { id, names, check_rows: false, outlines };
                 cx.send_packet(link, &Packet::Merge(request));
                 self.on_sent(now, cluster, id, other.version);
             }

@@ -5,16 +5,17 @@
 //! - Nothing is set aside, because the conflicting databases were never written. That is typical of
 //!   nodes that start apart and each create the same configured database.
 //!   Test: `a_never_written_database_gives_way_on_either_side`.
-//! - A single server starts with an old directory and at once meets the cluster that it was
-//!   evidently meant to join. Either a join target is in that cluster, or it has several servers
-//!   and rows in the database. Test: `a_starting_server_archives_conflicts_and_imports_the_rest`.
+//! - A single server starts with an old directory and at once meets a cluster whose databases have
+//!   all content of its own: see `outline`.
+//!   Test: `a_starting_server_archives_conflicts_and_imports_the_rest`.
 //!
-//! The rule is a pure function of two summaries, and both clusters evaluate it. Given the same
-//! summaries, at most one gives way automatically, and a written database is never replaced by one
-//! without tables. Test: `at_most_one_side_gives_way_and_written_data_only_to_written_data`.
+//! The rule is a pure function, and both clusters evaluate it. Both give way only if each has all content
+//! of the other, and the reservation then lets only one proceed.
+//! Test: `written_data_gives_way_only_to_a_database_that_includes_it`.
 
 use std::collections::BTreeMap;
 
+use super::outline::Superseded;
 use crate::ids::DatabaseId;
 use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMode};
 
@@ -47,7 +48,11 @@ pub(super) fn could_give_way(local: &ClusterSummary) -> bool {
 }
 
 /// Decides for all conflicting databases together. `local` must list all local databases.
-pub(super) fn decide(local: &ClusterSummary, remote: &ClusterSummary) -> Decision {
+pub(super) fn decide(
+    local: &ClusterSummary,
+    remote: &ClusterSummary,
+    superseded: &Superseded,
+) -> Decision {
     let conflicts: Vec<_> = conflicts(local, remote).collect();
     let give_way = Decision::GiveWay(conflicts.iter().map(|(l, r)| (l.id, r.id)).collect());
     if local.mode == MergeMode::Requested {
@@ -69,13 +74,23 @@ pub(super) fn decide(local: &ClusterSummary, remote: &ClusterSummary) -> Decisio
         remote_written
     } else if conflicts.iter().any(|(db, _)| unknown(db)) {
         return Decision::Undecided;
-    } else if single_server_qualifies(remote, local) {
-        // Two servers that point at each other give no hint about which data is wanted. So
-        // only a side without writes gives way, and the larger id if neither has any.
-        // Test: `two_servers_that_point_at_each_other_stay_split`.
-        !local_written && (remote_written || local.cluster > remote.cluster)
+    } else if !remote_written && remote.servers.len() == 1 && remote.mode != MergeMode::Disabled {
+        // The other side can give way at no loss. If this one can too, the larger id does.
+        let is_known = !conflicts.iter().any(|(_, db)| unknown(db));
+        is_known && !local_written && local.cluster > remote.cluster
     } else {
-        single_server_qualifies(local, remote)
+        let is_starting = matches!(local.mode, MergeMode::Starting { .. });
+        let may_archive = |db: &DatabaseSummary| match db.content {
+            Content::NeverWritten => Some(true),
+            // A database that was created after the start is in use, and not left over.
+            _ if is_starting && db.predates_start => superseded.get(&db.id).copied(),
+            _ => Some(false),
+        };
+        let verdicts = Vec::from_iter(conflicts.iter().map(|(db, _)| may_archive(db)));
+        if verdicts.contains(&None) && !verdicts.contains(&Some(false)) {
+            return Decision::Undecided;
+        }
+        !verdicts.contains(&Some(false))
     };
     if gives_way {
         give_way
@@ -84,21 +99,6 @@ pub(super) fn decide(local: &ClusterSummary, remote: &ClusterSummary) -> Decisio
     } else {
         Decision::Stay
     }
-}
-
-/// Whether `joiner` is a single server that may archive every database it shares with `cluster`.
-fn single_server_qualifies(joiner: &ClusterSummary, cluster: &ClusterSummary) -> bool {
-    let may_archive = |(own, other): (&DatabaseSummary, &DatabaseSummary)| match joiner.mode {
-        MergeMode::Disabled => false,
-        _ if own.content == Content::NeverWritten => true,
-        // A database that was created after the start is in use, and not left over.
-        MergeMode::Starting { targeted } if own.predates_start => {
-            (targeted && matches!(other.content, Content::Written | Content::Rows))
-                || (cluster.servers.len() > 1 && other.content == Content::Rows)
-        }
-        _ => false,
-    };
-    joiner.servers.len() == 1 && conflicts(joiner, cluster).all(may_archive)
 }
 
 fn is_written(database: &DatabaseSummary) -> bool {
@@ -122,17 +122,11 @@ mod tests {
 
     /// Every summary of a cluster with one database, except for operator requests.
     fn summaries(id: u128) -> Vec<ClusterSummary> {
-        let starting = |targeted| MergeMode::Starting { targeted };
+        let starting = MergeMode::Starting { targeted: true };
         let server = (NodeId(id), String::new(), ([127, 0, 0, 1], 1).into());
         let mut all = Vec::new();
-        for mode in [MergeMode::Disabled, MergeMode::Established, starting(false), starting(true)] {
-            for content in [
-                Content::NeverWritten,
-                Content::NoTables,
-                Content::Written,
-                Content::Unknown,
-                Content::Rows,
-            ] {
+        for mode in [MergeMode::Disabled, MergeMode::Established, starting] {
+            for content in [Content::NeverWritten, Content::Written, Content::Unknown] {
                 for (servers, predates_start) in [(1, false), (1, true), (3, true)] {
                     let name = "demo".to_owned();
                     let database =
@@ -143,6 +137,7 @@ mod tests {
                         servers: vec![server.clone(); servers],
                         mode,
                         databases: vec![database],
+                        comparisons: Vec::new(),
                     });
                 }
             }
@@ -151,19 +146,24 @@ mod tests {
     }
 
     #[test]
-    fn at_most_one_side_gives_way_and_written_data_only_to_written_data() {
-        let gives_way = |a, b| matches!(decide(a, b), Decision::GiveWay(_));
+    fn written_data_gives_way_only_to_a_database_that_includes_it() {
+        let gives_way = |local: &ClusterSummary, remote, is_included: Option<bool>| {
+            let superseded =
+                is_included.map(|it| (local.databases[0].id, it)).into_iter().collect();
+            matches!(decide(local, remote, &superseded), Decision::GiveWay(_))
+        };
         let (first, second) = (summaries(1), summaries(2));
         let pairs = first.iter().flat_map(|a| second.iter().flat_map(move |b| [(a, b), (b, a)]));
         let mut written = 0;
-        for (local, remote) in pairs.filter(|(a, b)| gives_way(a, b)) {
-            assert!(!gives_way(remote, local), "{local:?} {remote:?}");
-            assert_ne!(local.mode, MergeMode::Disabled);
-            if local.databases[0].content != Content::NeverWritten {
+        for (local, remote) in pairs {
+            if gives_way(local, remote, None) || gives_way(local, remote, Some(false)) {
+                assert_eq!(local.databases[0].content, Content::NeverWritten);
+                assert_ne!(local.mode, MergeMode::Disabled);
+                assert!(!gives_way(remote, local, Some(false)), "{local:?} {remote:?}");
+            } else if gives_way(local, remote, Some(true)) {
                 written += 1;
-                assert_ne!(remote.databases[0].content, Content::NoTables);
                 assert!(matches!(local.mode, MergeMode::Starting { .. }), "{local:?}");
-                assert!(local.servers.len() == 1 && is_written(&remote.databases[0]));
+                assert!(local.servers.len() == 1 && local.databases[0].predates_start);
             }
         }
         assert!(written > 0);

@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::inspection::Inspections;
+use super::outline::{Comparisons, Outlines, Superseded};
 use super::policy::{self, Decision, Replacements};
 use crate::MergeError;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
 use crate::time::Time;
 use crate::wire::{ClusterSummary, Content, MergeMode};
-use crate::{SeedSource, SeedSourceKind, SeedSourceState, View};
+use crate::{SeedSourceKind, SeedSourceState, View};
 
 /// A cluster first seen this soon after the process started was met during start-up.
 const STARTUP: Duration = Duration::from_secs(10);
@@ -91,15 +91,16 @@ struct Remote {
 /// dissolution is not yet in the log.
 #[derive(Debug, Default)]
 pub(crate) struct Resolver {
-    /// The summaries that other clusters have requested from this node.
-    pub inspections: Inspections,
+    pub outlines: Outlines,
+    /// The comparisons that other clusters have requested from this node.
+    pub comparisons: Comparisons,
     /// When this process started.
     started: Time,
     /// The logs that were in the data directory then.
     pub(super) logs_at_start: BTreeSet<LogId>,
     met_at_startup: BTreeSet<ClusterId>,
-    /// Clusters met during start-up that did not qualify then. Rows they gain later do not count.
-    /// Test: `a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later`.
+    /// Clusters met during start-up that did not qualify then. Content that they gain later does not
+    /// count. Test: `a_cluster_that_lacks_rows_does_not_win_even_if_it_gains_them_later`.
     declined: BTreeSet<ClusterId>,
     /// Automatic shrinking is tried once, because it interrupts service on the removed servers.
     shrink_failed: bool,
@@ -132,15 +133,17 @@ impl Resolver {
     /// server that the node was told to join responds.
     pub(crate) fn may_archive_at_startup(&self, cx: &View) -> bool {
         let (options, uptime) = (cx.options, cx.now.since(self.started));
-        let is_unresolved = |it: &SeedSource| {
-            it.kind == SeedSourceKind::Join && it.state == SeedSourceState::Pending
-        };
-        let has_join_target = options.seed_sources.iter().any(is_unresolved)
-            || options.join.targets.iter().any(|addr| *addr != options.addresses.node);
+        let has_other_seed = options.seeds.iter().any(|addr| *addr != options.addresses.node);
+        let has_join_target = options.seed_sources.iter().any(|it| {
+            it.kind == SeedSourceKind::Join
+                && (has_other_seed || it.state == SeedSourceState::Pending)
+        });
+        let is_comparing =
+            self.remotes.iter().any(|(id, it)| it.undecided && self.met_at_startup.contains(id));
         let config = cx.cluster_config;
         options.join.auto_archive
             && config.is_some_and(|it| it.never_had_other_members() && !it.databases.is_empty())
-            && (self.active.is_some() && uptime <= STARTUP_DEADLINE
+            && ((self.active.is_some() || is_comparing) && uptime <= STARTUP_DEADLINE
                 || has_join_target && self.declined.is_empty() && uptime <= STARTUP)
     }
 
@@ -263,7 +266,13 @@ impl Resolver {
     }
 
     /// Compares `local` with the last summary of `cluster`, and makes, confirms or drops the plan.
-    pub(super) fn compare(&mut self, now: Time, cluster: ClusterId, mut local: ClusterSummary) {
+    pub(super) fn compare(
+        &mut self,
+        now: Time,
+        cluster: ClusterId,
+        mut local: ClusterSummary,
+        superseded: &Superseded,
+    ) {
         let multi_server = local.servers.len() > 1;
         if matches!(local.mode, MergeMode::Starting { .. }) && self.declined.contains(&cluster) {
             local.mode = MergeMode::Established;
@@ -278,7 +287,7 @@ impl Resolver {
         let new = || Remote { first_seen: now, next_request: now, ..Remote::default() };
         let remote = self.remotes.entry(cluster).or_insert_with(new);
         let (id, decision) = match &remote.summary {
-            Some((id, summary)) => (*id, policy::decide(&local, summary)),
+            Some((id, summary)) => (*id, policy::decide(&local, summary, superseded)),
             None => (0, Decision::Undecided),
         };
         remote.undecided = decision == Decision::Undecided;
@@ -363,6 +372,7 @@ mod tests {
             servers: servers.collect(),
             mode: MergeMode::Established,
             databases: databases.collect(),
+            comparisons: Vec::new(),
         }
     }
 
@@ -374,10 +384,10 @@ mod tests {
         {
             let (mut resolver, now) = (Resolver::default(), Time::ZERO);
             let local = summary(ClusterId(1), &[1], local);
-            resolver.compare(now, REMOTE, local.clone());
+            resolver.compare(now, REMOTE, local.clone(), &Superseded::new());
             resolver.on_sent(now, REMOTE, 1, ConfigVersion(1));
             resolver.on_summary(now, server(2).0, 1, summary(REMOTE, &[2, 3], [Unknown, Written]));
-            resolver.compare(now, REMOTE, local);
+            resolver.compare(now, REMOTE, local, &Superseded::new());
             assert_eq!(resolver.plan().is_some(), has_plan);
             let next = resolver.poll_source(now + SUMMARY_INTERVAL, REMOTE, server(2));
             assert_eq!(next, Some(server(source)));
