@@ -503,6 +503,73 @@ fn recovery_keeps_the_writes_that_only_one_of_two_survivors_has() {
     }
 }
 
+fn cut_off(host: usize, hosts: usize, lasts: u64) -> Action {
+    let (from, to) = (1 << host, ((1 << hosts) - 1) ^ (1 << host));
+    Action::Partition { id: 1, from, to, both: true, datagrams: true, streams: true, lasts }
+}
+
+/// Makes the hosts find each other by a list of all addresses.
+fn list_hosts(plan: &mut Plan) {
+    let seeds = Vec::from_iter((0..plan.hosts.len()).map(quorate_sim::address));
+    plan.hosts.iter_mut().for_each(|host| (host.multicast, host.seeds) = (false, seeds.clone()));
+}
+
+#[test]
+fn hosts_that_list_each_other_bootstrap_once_despite_a_partition() {
+    for host in 0..3 {
+        let mut plan = scripted(host as u64, vec![at(0, cut_off(host, 3, 9_000_000_000))]);
+        list_hosts(&mut plan);
+        // The hosts are not told this number, but derive it from their lists.
+        plan.defaults.expect = 2;
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean() && report.is_healthy, "host {host}: {:?}", report.violation);
+        assert_eq!(report.counts["bootstraps"], 1, "host {host}");
+    }
+}
+
+#[test]
+fn host_that_lists_only_itself_takes_its_database_nowhere_unasked() {
+    let create = DatabaseRequest::Create(DatabaseRules::default()).sent_to(3, 1);
+    let script = vec![at(0, cut_off(3, 4, 7_000_000_000)), at(4_000, create)];
+    let mut plan = Plan { script, ..Plan::fault_free(1, 4, 15_000).with_database() };
+    list_hosts(&mut plan);
+    plan.hosts[3].seeds = vec![quorate_sim::address(3)];
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
+    assert!(report.marks["split-seen"] > 0);
+}
+
+#[test]
+fn second_host_of_one_name_does_not_replace_the_first_while_that_is_down() {
+    let down = at(6_000, Action::Crash { hosts: 1 << 2, power: false, down: 15_000_000_000 });
+    let mut plan = Plan { script: vec![down], ..Plan::fault_free(1, 4, 25_000).with_database() };
+    (plan.hosts[3].name, plan.hosts[3].start_at) = (Some("n2".to_owned()), Some(4_000_000_000));
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+    assert_eq!(report.counts["full-copies"], 0, "nobody has downloaded the database");
+}
+
+#[test]
+fn server_that_returns_after_a_recovery_stops_for_good() {
+    let has_stopped = |seed| {
+        let mut plan = Plan::fault_free(seed, 3, 9_000).with_database();
+        plan.placement = Some(PlacementPlan {
+            has_faults: false,
+            zones: Vec::new(),
+            copies: [3; 4],
+            replace_after: std::time::Duration::from_secs(60),
+            recovers_shards: false,
+            lost: vec![0, 1],
+            large_disks: 0,
+        });
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        report.counts["servers-replaced"] > 0
+    };
+    // One of the lost servers returns in half of the runs.
+    assert!((0..20).any(has_stopped));
+}
+
 #[test]
 fn copies_of_a_server_that_stays_lost_are_replaced() {
     let replaced = |host| {

@@ -25,6 +25,17 @@ fn create(node: &Node, database: &str, row: i64) {
     execute(node, database, &format!("CREATE TABLE IF NOT EXISTS t AS SELECT {row} AS id"));
 }
 
+/// Creates a database that has `row` and one more after it.
+fn create_newer(node: &Node, database: &str, row: i64) {
+    create(node, database, row);
+    execute(node, database, "REPLACE INTO t (rowid, id) VALUES (2, 100)");
+}
+
+#[track_caller]
+fn await_newer(nodes: &[Node], database: &str, row: i64) {
+    await_rows(nodes, database, "SELECT id FROM t", &json!([[row], [100]]), SETTLE_TIMEOUT);
+}
+
 #[track_caller]
 fn await_row(nodes: &[Node], database: &str, row: i64) {
     await_rows(nodes, database, "SELECT id FROM t", &json!([[row]]), SETTLE_TIMEOUT);
@@ -60,13 +71,13 @@ fn assert_stays_split(node: &Node) -> String {
 fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works() {
     let lab = Lab::loopback();
     let mut nodes = lab.cluster(2);
-    create(&nodes[0], "demo", 1);
+    create_newer(&nodes[0], "demo", 2);
     nodes.extend(separate_cluster(&lab, &[3]));
     create(&nodes[2], "demo", 2);
     create(&nodes[2], "solo", 3);
     nodes[2].restart();
     lab.await_cluster(&nodes);
-    await_row(&nodes, "demo", 1);
+    await_newer(&nodes, "demo", 2);
     await_row(&nodes, "solo", 3);
 
     let log = nodes[2].log();
@@ -76,18 +87,42 @@ fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works(
 }
 
 #[test]
-fn only_the_single_server_started_with_join_archives_its_data() {
+fn server_with_orders_is_not_replaced_by_a_freshly_migrated_database() {
     let lab = Lab::loopback();
-    let mut nodes = lab.cluster(1);
-    create(&nodes[0], "demo", 1);
-    nodes.extend(separate_cluster(&lab, &[2]));
-    create(&nodes[1], "demo", 2);
-    nodes[1].restart();
-    assert_stays_split(&nodes[1]);
-    nodes[1].kill();
-    nodes[1].start_with(&["--join", "localhost:2434"]);
-    lab.await_cluster(&nodes);
-    await_row(&nodes, "demo", 1);
+    let migrate = |node: &Node| {
+        create(node, "shop", 1);
+        execute(node, "shop", "CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, item)");
+    };
+    let mut old = lab.cluster(1);
+    migrate(&old[0]);
+    execute(&old[0], "shop", "REPLACE INTO orders VALUES (1, 'kettle')");
+    old[0].kill();
+    let mut new = [lab.node(2), lab.node(3)];
+    lab.start(&mut new);
+    migrate(&new[0]);
+    // More rows do not make it a later state.
+    execute(&new[0], "shop", "REPLACE INTO orders VALUES (1, 'cup'), (2, 'saucer')");
+    old[0].start();
+    assert_stays_split(&old[0]);
+    await_rows(&old, "shop", "SELECT item FROM orders", &json!([["kettle"]]), SETTLE_TIMEOUT);
+}
+
+#[test]
+fn server_that_lists_only_itself_stays_out_of_the_cluster_that_dials_its_address() {
+    let lab = Lab::loopback();
+    let mut staging = lab.node(4).with(["--port", "7003", "--join", "127.0.0.1:7003"]);
+    lab.start(std::slice::from_mut(&mut staging));
+    create(&staging, "trial", 1);
+    staging.kill();
+    let list = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
+    let mut nodes =
+        [1, 2, 3].map(|n| lab.node(n).with(["--port", &format!("700{n}"), "--join", list]));
+    lab.start(&mut nodes);
+    create(&nodes[0], "shop", 2);
+    nodes[2].kill();
+    staging.start();
+    assert_stays_split(&staging);
+    assert_eq!(nodes[0].view().expect("its status").servers.len(), 3);
 }
 
 #[test]
@@ -117,13 +152,13 @@ fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves
     assert_stays_split(&nodes[2]);
 
     nodes[2].kill();
-    execute(&nodes[0], "demo", "REPLACE INTO t (rowid, id) VALUES (1, 1)");
+    execute(&nodes[0], "demo", "REPLACE INTO t (rowid, id) VALUES (1, 2), (2, 100)");
     nodes[2].start_with(&["--no-auto-archive"]);
     let status = assert_stays_split(&nodes[2]);
     await_row(&nodes[2..], "demo", 2);
     run_suggested(&lab, &status, "merge", &[]);
     lab.await_cluster(&nodes);
-    await_row(&nodes, "demo", 1);
+    await_newer(&nodes, "demo", 2);
 }
 
 #[test]
@@ -149,6 +184,7 @@ fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into
     let mut nodes = lab.cluster(3);
     create(&nodes[0], "demo", 1);
     create(&nodes[0], "other", 3);
+    nodes[0].run_ok(&["server", "set-dynamic", "n3"]);
     shrunk[0].kill();
     shrunk[0].start();
     assert_stays_split(&shrunk[0]);
@@ -157,6 +193,7 @@ fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into
     let follower = nodes.iter().find(|node| Some(&*node.name) != view.coordinator_name());
     let status = await_status(follower.expect("a follower"), "SPLIT");
     let report = run_suggested(&lab, &status, "merge", &["--timeout", "90"]);
+    assert!(report.contains("n3: registration has changed from Dynamic to Static"), "{report}");
     nodes.push(shrunk.remove(0));
     lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 2);
@@ -195,8 +232,8 @@ fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
     nodes[2].start();
     lab.await_cluster(&nodes[..2]);
 
-    let advice = await_status(&nodes[2], "already been recovered");
-    run_suggested(&lab, &advice, "merge", &["--timeout", "90"]);
+    assert_eq!(nodes[2].exit_code(), 6);
+    nodes[2].start_with_new_identity();
     lab.await_cluster(&nodes);
     execute(&nodes[lost], "demo", "UPDATE t SET id = 3 WHERE id = 2");
     await_row(&nodes, "demo", 3);

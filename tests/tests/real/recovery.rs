@@ -172,3 +172,46 @@ fn recovery_from_a_damaged_copy_is_repeated_from_the_backup() {
     assert_writable_with_rows(&nodes[0], "pair", 1);
     assert_eq!(nodes[0].query("pair", "SELECT item FROM unread").unwrap()[0][0], "kettle");
 }
+
+#[test]
+fn servers_that_a_recovery_has_left_behind_stop_for_good_and_keep_their_data() {
+    let lab = Lab::loopback();
+    let mut nodes = lab.cluster(3);
+    create(&nodes[0], "shop", &[]);
+    nodes[2].kill();
+    execute(&nodes[0], "shop", "INSERT OR IGNORE INTO t VALUES (2)");
+    nodes[..2].iter_mut().for_each(Node::kill);
+    nodes[2].start();
+    eventually("the node makes a plan", SETTLE_TIMEOUT, || {
+        nodes[2].run(&["recover"]).check(2, &["the copy on n3"])
+    });
+    recover_as_advised(&nodes[2], &["recover", "--unsafe"]);
+    // The second time, they remember it without meeting the new cluster.
+    for _ in 0..2 {
+        nodes[..2].iter_mut().for_each(Node::start);
+        assert_eq!([0, 1].map(|at| nodes[at].exit_code()), [6, 6]);
+        if nodes[2].is_running() {
+            nodes[2].kill();
+        }
+    }
+
+    nodes[2].start();
+    let log = nodes[0].log();
+    let flags = log.rsplit("usual settings and `").next().and_then(|it| it.split('`').next());
+    nodes[0].start_with(&Vec::from_iter(flags.expect("the next step").split(' ')));
+    eventually("the node makes a plan", SETTLE_TIMEOUT, || {
+        nodes[0].run(&["recover"]).check(2, &["the copy on n1"])
+    });
+    let file = lab.path_string("saved.sqlite");
+    nodes[0].run_ok(&["backup", "shop", &file, "--allow-stale"]);
+    recover_as_advised(&nodes[0], &["recover", "--unsafe"]);
+    let file = lab.path_string("complete.sqlite");
+    nodes[0].run_ok(&["backup", "shop", &file]);
+    nodes[2].run_ok(&["db", "create", "saved", "--from", &file]);
+    assert_writable_with_rows(&nodes[2], "saved", 2);
+
+    nodes[0].kill();
+    nodes[..2].iter_mut().for_each(Node::start_with_new_identity);
+    lab.await_cluster(&nodes);
+    assert_writable_with_rows(&nodes[0], "shop", 1);
+}

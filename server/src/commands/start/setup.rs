@@ -31,7 +31,7 @@ const GROUP_NAME_BYTES_MAX: usize = 255;
 /// Everything that a node needs except its directory. Reused when the node changes identity.
 #[derive(Debug)]
 pub(super) struct StartupConfig {
-    node: NodeConfig,
+    pub(super) node: NodeConfig,
     pub(super) net: NetConfig,
     discovery: Sources,
     backup: Option<BackupStore>,
@@ -92,6 +92,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         use_announce_source_ip: false,
         seeds: Vec::new(),
         seed_sources: Vec::new(),
+        listed_servers: Vec::new(),
         multicast: settings.multicast.is_some(),
         defaults: settings.defaults.clone(),
         timings: quorate_core::Timings {

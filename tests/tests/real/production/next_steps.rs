@@ -345,18 +345,14 @@ fn quorum_is_lost(lab: &Lab) {
     // Leaves no doubt that db1 has the last write.
     run(lab, "ssh db1 quorate verify shop").assert(0, &[]);
     crash(lab, &["db2", "db3"]);
-    replace_disks(lab, &["db3"]);
+    replace_disks(lab, &["db2"]);
     let at_survivor = await_advice(lab, advice("db1", "Nothing can be changed", "recover"));
-    let at_newcomer = advice("db3", "cannot join", "recover");
+    let at_newcomer = advice("db2", "cannot join", "recover");
     assert_eq!(await_advice(lab, at_newcomer), at_survivor);
     recover(lab, at_newcomer, KEY);
     write(lab, "db1");
 
-    systemctl(lab, "start", &["db2"]);
-    let save = await_advice(lab, advice("db1", "from which this one was recovered", "backup"));
-    run(lab, &format!("ssh db2 '{save} shop saved.sqlite'")).assert(0, &[]);
-    follow(lab, advice("db2", "already been recovered", "merge"), "");
-    assert_repaired(lab);
+    follow_exit(lab, "ssh db3 systemctl start quorate", "To rejoin as a new server");
 }
 
 fn logs_are_damaged(lab: &Lab) {
