@@ -68,7 +68,8 @@ impl EventLogger {
             Event::Cluster(ClusterEvent::ImportStarted { into }) => warn!(
                 %into,
                 "merging this single-server cluster into another; writes are paused until its \
-                 databases are imported"
+                 databases are imported. They lose commitInZone, and only the other cluster's \
+                 users, tokens, keys and origins apply to them"
             ),
             Event::CopyReleased { database, shard, is_replaced: true } => warn!(
                 %database, %shard,

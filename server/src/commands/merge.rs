@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_core::State;
+use serde_json::{Map, Value};
 use ureq::http::Method;
 
 use super::commit_change;
@@ -48,6 +49,7 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
     let before: StatusView = client.get("/status")?;
     let request = MergeRequest { into: full_id(&args.into, &before)? };
     let old_archives: Vec<ArchiveView> = client.get("/admin/archives")?;
+    let old_settings = Vec::from_iter(before.databases.iter().map(|it| settings_of(&client, it)));
     commit_change(&client, Method::POST, "/admin/merge", &request)?;
     let unknown = |why: String| {
         Failure::OutcomeUnknown(format!(
@@ -101,7 +103,39 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
             view.name
         );
     }
+    for (name, old) in before.databases.iter().zip(old_settings) {
+        let Some((old, new)) = old.zip(settings_of(&client, name)) else { continue };
+        for (key, was) in old {
+            if let Some(now) = new.get(&key).filter(|now| **now != was) {
+                let _ = writeln!(report, "{name}: {key} has changed from {was} to {now}");
+            }
+        }
+    }
+    report += &changes_of_servers(&before, &view);
+    report += "only the users, tokens, keys, origins and tie-breakers of that cluster apply\n";
     print(&(report + "each server keeps the rest of its previous data under backup/clusters\n"))
+}
+
+/// The settings of a database, by their keys. `None` if it has been dropped meanwhile.
+fn settings_of(client: &Client, database: &str) -> Option<Map<String, Value>> {
+    let view: Value = client.get(&format!("/db/{database}")).ok()?;
+    view["settings"].as_object().cloned()
+}
+
+/// One line for each role and registration that the other cluster has assigned differently.
+fn changes_of_servers(before: &StatusView, after: &StatusView) -> String {
+    let mut lines = String::new();
+    for old in &before.servers {
+        let Some(new) = after.servers.iter().find(|it| it.name == old.name) else { continue };
+        let mut note = |what: &str, was: String, now: String| {
+            if was != now {
+                let _ = writeln!(lines, "{}: {what} has changed from {was} to {now}", old.name);
+            }
+        };
+        note("role", format!("{:?}", old.role), format!("{:?}", new.role));
+        note("registration", format!("{:?}", old.registration), format!("{:?}", new.registration));
+    }
+    lines
 }
 
 /// Expands the short id of a cluster that the node conflicts with.
