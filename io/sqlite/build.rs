@@ -200,6 +200,40 @@ const PATCHES: &[(&str, &str)] = &[
          pPage = pGroup->lru.pLruNext;
          if( pCache->nScanned<16 || iKey-pPage->iKey>2 ) ",
     ),
+    // The compiler stops before it overflows the stack: see `ffi/stack.rs` in `quorate-io`.
+    // Test: `nesting_of_any_kind_gets_its_result_or_an_error`.
+    (
+        "SQLITE_PRIVATE SQLITE_NOINLINE int sqlite3WalkExprNN(Walker *pWalker, Expr *pExpr){",
+        "static int (*quorateIsStackUsedUp)(void);
+         void quorate_check_stack_with(int (*xCheck)(void)){ quorateIsStackUsedUp = xCheck; }
+         static int quorateIsTooDeep(Parse *pParse){
+           if( quorateIsStackUsedUp==0 || !quorateIsStackUsedUp() ) return 0;
+           sqlite3ErrorMsg(pParse, \"the statement is nested too deeply, counting the views, \"
+                                   \"triggers and generated columns that it uses\");
+           return 1;
+         }
+        ",
+    ),
+    ("p->selFlags |= SF_Expanded;\n  if( db->mallocFailed ", "if( quorateIsTooDeep(pParse) ) return WRC_Abort; "),
+    ("if( p==0 || pParse->nErr ){\n    return 1;\n  }\n  assert( db->mallocFailed==0 );", "quorateIsTooDeep(pParse); "),
+    ("expr_code_doover:\n", "if( quorateIsTooDeep(pParse) ) return target; "),
+    ("if( NEVER(pExpr==0) ) return;  /* No way this can happen */", "if( quorateIsTooDeep(pParse) ) return; "),
+    ("if( pExpr==0 )    return;\n  assert( !ExprHasVVAProperty(pExpr,EP_Immutable) );", "if( quorateIsTooDeep(pParse) ) return; "),
+    // The walker loops over right operands. It could thus expand views into a tree that is too deep to be
+    // freed, without ever being deep itself.
+    (
+        "pExpr = pExpr->pRight;\n        continue;\n      }else if( ExprUseXSelect(pExpr) ){",
+        "if( sqlite3WalkExprNN(pWalker, pExpr->pRight) ) return WRC_Abort; break; ",
+    ),
+    // `table_list` compiles every view to count its columns. Only clients need that, and a view that is too
+    // deep or too large would otherwise fail the engine's own statements on every copy.
+    // Test: `view_that_is_too_deep_fails_only_its_own_queries`.
+    (
+        "if( pTab->nCol==0 ){\n            char *zSql = sqlite3MPrintf(db, \"SELECT*FROM",
+        "if( IsView(pTab) && pTab->nCol==0 && (db->xAuth==0
+          || db->xAuth(db->pAuthArg, SQLITE_PRAGMA, \"quorate.view_columns\", 0, 0, 0)) ) continue;
+        ",
+    ),
     // `database_list`, as a pragma or as a table, would tell clients the server's paths.
     // Test: `database_list_names_no_file`.
     ("sqlite3BtreeGetFilename(db->aDb[i].pBt));", "1 ? \"\" : "),

@@ -32,6 +32,11 @@ pub fn take_steps() -> Vec<Step> {
     STEPS.with_borrow_mut(|steps| steps.as_mut().map(std::mem::take).unwrap_or_default())
 }
 
+/// A thread with the stack that SQLite needs. On any other, it refuses less deep statements.
+pub(crate) fn sql_thread(name: impl Into<String>) -> Builder {
+    Builder::new().name(name.into()).stack_size(crate::sqlite::STACK_BYTES)
+}
+
 type Work = Box<dyn FnOnce() + Send>;
 
 /// A task without a thread.
@@ -59,7 +64,7 @@ impl<T: Send + 'static> Task<T> {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> std::io::Result<Self> {
         if !uses_steps() {
-            return Builder::new().name(name.into()).spawn(work).map(Self::Thread);
+            return sql_thread(name).spawn(work).map(Self::Thread);
         }
         let (sender, result) = mpsc::channel();
         let work = move || _ = sender.send(catch_unwind(AssertUnwindSafe(work)));

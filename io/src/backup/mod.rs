@@ -111,5 +111,6 @@ pub fn wall_clock() -> WallTime {
 /// A runtime for store requests, so that they never run on the node's thread.
 fn store_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.thread_stack_size(crate::sqlite::STACK_BYTES);
     builder.worker_threads(1).thread_name("quorate-backup").enable_all().build()
 }

@@ -135,7 +135,7 @@ impl WorkerPool {
 
     fn spawn_thread(&self) -> std::io::Result<()> {
         let pool = self.clone();
-        Builder::new().name("sql-worker".to_owned()).spawn(move || pool.work()).map(drop)
+        crate::task::sql_thread("sql-worker").spawn(move || pool.work()).map(drop)
     }
 
     fn work(&self) {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::Fault;
@@ -147,7 +147,7 @@ impl Transfers {
                 stream_chunks(source, &chunks, report_damage);
             }
         };
-        if let Err(error) = Builder::new().name(format!("backup-{}", log.0)).spawn(run) {
+        if let Err(error) = crate::task::sql_thread(format!("backup-{}", log.0)).spawn(run) {
             // The reply channel was dropped, so the caller sees `Stopped`.
             warn!(%error, "cannot spawn a snapshot thread");
         }
@@ -159,7 +159,7 @@ impl Transfers {
         let (files, responses, stopped) =
             (self.files.clone(), self.responses.clone(), stop.clone());
         let work = move || run_export(&files, (log, export, source), &queue, &responses, &stopped);
-        match Builder::new().name(format!("export-{}", log.0)).spawn(work) {
+        match crate::task::sql_thread(format!("export-{}", log.0)).spawn(work) {
             Ok(thread) => _ = self.exports.insert(export, Export { calls, stop, thread }),
             Err(error) => {
                 let fault = Fault::Io(format!("cannot spawn a snapshot thread: {error}"));

@@ -8,7 +8,7 @@ use quorate_core::sql::{Position, SqlError, SqlErrorKind};
 use rusqlite::{Error, ffi};
 
 use super::checksum::damage;
-use super::ffi::temp;
+use super::ffi::{stack, temp};
 use crate::open_files;
 
 /// With fewer free descriptors than this, a failure to open a file is put down to their limit.
@@ -85,12 +85,18 @@ fn excerpt(sql: &str) -> &str {
     sql[..end].trim_end()
 }
 
+/// Why this thread has been refused memory since the last call, unless that was for its own budget.
+pub(super) fn take_refusal() -> Option<SqlError> {
+    let too_deep = || SqlError::new(SqlErrorKind::Statement, ffi::SQLITE_ERROR, stack::TOO_DEEP);
+    crate::tenant::take_refusal().or(stack::take_refusal().then(too_deep))
+}
+
 /// Classifies an error from running a client statement.
 pub(super) fn exec_error(error: &Error) -> ExecError {
     use SqlErrorKind as K;
     let SqlError { code, message, near, .. } = unclassified(error);
     if matches!(code & 0xff, ffi::SQLITE_NOMEM | ffi::SQLITE_INTERRUPT)
-        && let Some(refusal) = crate::tenant::take_refusal()
+        && let Some(refusal) = take_refusal()
     {
         return ExecError::Sql(refusal);
     }

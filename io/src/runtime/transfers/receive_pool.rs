@@ -111,7 +111,7 @@ impl ReceivePool {
         let shared = Arc::new(PoolState { receiver, responses, work, work_available });
         let spawn_worker = || {
             let for_thread = Arc::clone(&shared);
-            Builder::new().name("snapshot-recv".to_owned()).spawn(move || for_thread.run_worker())
+            crate::task::sql_thread("snapshot-recv").spawn(move || for_thread.run_worker())
         };
         let mut threads = vec![spawn_worker()?];
         // Only the first thread is required.

@@ -21,6 +21,9 @@ pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
 /// The name prefix reserved for Quorate's internal schema objects.
 pub(crate) const RESERVED_PREFIX: &str = "_quorate";
 
+/// With this name, a patch in `io/sqlite/build.rs` asks whether `table_list` is to compile views.
+const VIEW_COLUMNS: &str = "quorate.view_columns";
+
 /// Virtual table modules that store their content in ordinary tables, or have no content.
 #[rustfmt::skip]
 const MODULES: [&str; 10] = [
@@ -165,6 +168,11 @@ impl Authorizer {
 
     fn decide(&self, context: &AuthContext<'_>) -> Authorization {
         let mut state = self.state();
+        if let AuthAction::Pragma { pragma_name: VIEW_COLUMNS, .. } = context.action {
+            // The preupdate hook looks up tables while a client's statement runs.
+            let is_client = state.enforcing && !crate::sqlite::ffi::memory::is_in_callback();
+            return if is_client { Authorization::Allow } else { Authorization::Ignore };
+        }
         if !state.enforcing {
             return Authorization::Allow;
         }

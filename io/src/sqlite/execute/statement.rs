@@ -17,7 +17,7 @@ use super::results::RowCollector;
 use super::visible_schema;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
-use crate::sqlite::errors::{ExecError, exec_error, refusal};
+use crate::sqlite::errors::{ExecError, exec_error, refusal, take_refusal};
 use crate::sqlite::feed;
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{CACHED_MAX, INTERNAL_STATEMENTS};
@@ -243,7 +243,7 @@ impl StatementCache {
         }
         drop(cursor);
         // Some functions return NULL instead of reporting that they were refused memory.
-        crate::tenant::take_refusal().map_or(Ok(()), |refusal| Err(ExecError::Sql(refusal)))?;
+        take_refusal().map_or(Ok(()), |refusal| Err(ExecError::Sql(refusal)))?;
         let columns = header.unwrap_or_else(|| columns(statement));
         rows.finish(columns)
     }

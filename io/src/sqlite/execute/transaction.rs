@@ -409,7 +409,10 @@ impl Executor {
         if let Some(alter) = AlterColumn::parse(&statement.sql) {
             flags.schema = true;
             let ddl = SchemaStatement { altered: Some(&alter.table), rewrites: true, ..ddl };
-            return self.with_schema_events(ddl, |executor| executor.alter_column(&alter));
+            return self.with_schema_events(ddl, |executor| {
+                let rows = executor.alter_column(&alter)?;
+                executor.check_generated_columns(&alter.table).map(|()| rows)
+            });
         }
         if let Some(table) = Declaration::parse(&statement.sql) {
             flags.schema = true;

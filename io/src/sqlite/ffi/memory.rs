@@ -4,7 +4,8 @@
 //! every other database on the node. Instead, SQLite's allocator is wrapped and each thread tracks
 //! its net allocation. [`limited`] sets the thread's budget. An allocation beyond it fails, and
 //! SQLite fails the statement with `SQLITE_NOMEM`. Each engine call runs on one thread, so this
-//! limits the call. The wrapper also reports to the node's [budget](crate::tenant).
+//! limits the call. The wrapper also reports to the node's [budget](crate::tenant), and refuses memory
+//! to a thread that is too deep in its [stack].
 //!
 //! Neither budget refuses an allocation inside a [`callback`]. The preupdate hook cannot report a
 //! failure, so SQLite would continue the statement in a state that it does not expect, and rusqlite
@@ -18,7 +19,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-use super::brief;
+use super::{brief, stack};
 use crate::tenant::account_memory;
 
 /// A budget so large that it never reaches zero, with headroom against overflow.
@@ -65,6 +66,11 @@ pub(crate) fn reserved<T>(bytes: u32, work: impl FnOnce() -> T) -> Option<T> {
     let result = is_admitted.then(work)?;
     account_memory(-bytes, false);
     Some(result)
+}
+
+/// Whether this thread is inside a [`callback`].
+pub(crate) fn is_in_callback() -> bool {
+    CALLBACK.get() != Callback::None
 }
 
 /// Whether the running [`callback`] has exceeded a budget.
@@ -134,6 +140,7 @@ fn limited_to<T>(bytes: i64, work: impl FnOnce() -> T) -> (T, i64) {
     }
     let _restore = Restore;
     REMAINING.set(bytes);
+    stack::take_refusal();
     let result = work();
     (result, REMAINING.get())
 }
@@ -191,6 +198,7 @@ pub(crate) fn install() -> Result<(), &'static str> {
 }
 
 fn wrap() -> bool {
+    stack::install();
     // SAFETY: the structure holds only nullable pointers, for which zero is valid.
     let mut inner: ffi::sqlite3_mem_methods = unsafe { std::mem::zeroed() };
     // SAFETY: this option fills the structure behind the pointer. It fails without effect if SQLite
@@ -222,16 +230,16 @@ fn wrap() -> bool {
 /// Whether an allocation that exceeds a budget is granted nevertheless.
 #[cold]
 fn overdraw() -> bool {
-    let is_in_callback = CALLBACK.get() != Callback::None;
+    let is_in_callback = is_in_callback();
     if is_in_callback {
         CALLBACK.set(Callback::Overdrawn);
     }
     is_in_callback
 }
 
-/// Whether this thread's budget admits `bytes` more.
+/// Whether this thread's budget and stack admit `bytes` more.
 fn thread_admits(bytes: i64) -> bool {
-    bytes <= REMAINING.get() || {
+    bytes <= REMAINING.get() && stack::admits_allocation() || {
         REFUSED.set(true);
         brief::cut_short();
         overdraw()

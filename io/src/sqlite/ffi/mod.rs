@@ -19,6 +19,7 @@ pub(super) mod preupdate;
 pub(super) mod query_table;
 pub(super) mod reads;
 pub(super) mod shared_words;
+pub(super) mod stack;
 pub(super) mod temp;
 pub(super) mod view_vfs;
 

@@ -79,6 +79,9 @@ impl LocalReader {
         if !SqliteReader::may_be_brief(work) || work.statements().iter().any(asks_about_the_file) {
             return None;
         }
+        if !crate::sqlite::ffi::stack::has_room() {
+            return None;
+        }
         let attachment = self.attachment()?;
         match attachment.read(level, work) {
             Ok(response) => return response,

@@ -13,7 +13,7 @@ use super::catalog::Catalog;
 use super::effects;
 use super::sequences::Sequences;
 use super::tables::{TableError, TableInfo, quoted};
-use crate::sqlite::errors::{ExecError, refusal};
+use crate::sqlite::errors::{ExecError, code_and_message, refusal};
 use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::extensions::vector_index::find_untyped_column;
@@ -21,7 +21,7 @@ use crate::sqlite::execute::pragmas::parse_bool;
 use crate::sqlite::execute::settings::Setting;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
 use crate::sqlite::execute::transaction::TransactionFlags;
-use crate::sqlite::ffi::memory;
+use crate::sqlite::ffi::{memory, stack};
 use crate::sqlite::files::open::{COLUMNS_MAX, META, RECORDS};
 
 /// The name prefix of SQLite's table-valued pragma functions.
@@ -82,10 +82,37 @@ impl Executor {
             self.statements.clear(&self.conn);
             self.capture().forget_tables();
         }
+        if let Some(table) = info.created.as_ref().or(info.altered.as_ref()) {
+            self.check_generated_columns(table)?;
+        }
         self.as_internal(|executor| {
             executor.capture_schema_change(statement, info, catalog, changed)
         })?;
         Ok(rows)
+    }
+
+    /// Refuses VIRTUAL columns that build on each other too deeply to be computed. SQLite would store
+    /// them, but followers compute them for their indexes, and a restore does for its check.
+    /// Test: `generated_columns_that_are_too_deep_are_refused`.
+    pub(crate) fn check_generated_columns(&mut self, table: &str) -> Result<(), ExecError> {
+        let query = "SELECT name FROM pragma_table_xinfo(?1, 'main') WHERE hidden = 2";
+        let check = |executor: &mut Self| {
+            let mut columns = executor.conn.prepare_cached(query)?;
+            let columns = columns.query_map([table], |row| memory::unlimited(|| row.get(0)))?;
+            // Later columns are usually the deeper ones.
+            for column in columns.collect::<Result<Vec<String>, _>>()?.iter().rev() {
+                let sql = format!("SELECT {} FROM main.{}", quoted(column), quoted(table));
+                let (compiled, is_too_deep) = stack::watching(|| executor.conn.prepare(&sql));
+                // SQLite's other errors, such as an unknown function, are for whoever reads the column.
+                if let Err(error) = compiled
+                    && (is_too_deep || code_and_message(&error).0 != rusqlite::ffi::SQLITE_ERROR)
+                {
+                    return Err(error);
+                }
+            }
+            Ok(())
+        };
+        self.as_internal(|executor| executor.try_sql(check))
     }
 
     /// The current schema, if the statement is an `ALTER TABLE`.

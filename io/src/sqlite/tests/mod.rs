@@ -27,6 +27,7 @@ mod limits;
 mod local;
 mod lost_writes;
 mod memory_guard;
+mod nesting;
 mod pinned;
 mod pragmas;
 mod quota;

@@ -115,6 +115,7 @@ fn build_runtime(builder: &mut Builder) -> Result<tokio::runtime::Runtime, Failu
     // `spawn_blocking` panics if the pool is empty and no thread can be created, so blocking
     // threads are kept alive.
     let builder = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE);
+    builder.thread_stack_size(quorate_io::sqlite::STACK_BYTES);
     builder.build().map_err(|error| {
         Failure::Storage(format!(
             "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
