@@ -10,6 +10,7 @@ mod auth;
 mod changes;
 mod cli;
 mod commands;
+mod counted;
 mod exit;
 mod gateway;
 mod hrana;

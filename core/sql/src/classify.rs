@@ -157,7 +157,13 @@ impl SavepointCommand {
     /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
     #[must_use]
     pub fn parse(sql: &str) -> Option<Self> {
-        if StatementKind::of(sql) != StatementKind::Savepoint {
+        /// More than a valid statement has, even if its name is full of quotes. Listing the tokens of
+        /// any text could take 40 times its memory.
+        const TOKENS_MAX: usize = 10_000;
+
+        if StatementKind::of(sql) != StatementKind::Savepoint
+            || Tokens(sql).filter(|token| *token != Token::Space).nth(TOKENS_MAX).is_some()
+        {
             return None;
         }
         let mut words = lexemes(sql);

@@ -91,35 +91,39 @@ impl State {
     }
 }
 
-/// Splits a script into statements, without the separating semicolons. Parts with only whitespace
-/// and comments are dropped. Runs in linear time.
+/// An iterator over the statements of a script, without the separating semicolons. Parts with only
+/// whitespace and comments are dropped. Runs in linear time.
+#[derive(Clone, Debug)]
+pub struct Script<'s>(pub &'s str);
+
+impl<'s> Iterator for Script<'s> {
+    type Item = &'s str;
+
+    fn next(&mut self) -> Option<&'s str> {
+        let (mut state, mut begin, mut empty) = (State::Start, self.0, true);
+        if !begin.contains(';') {
+            self.0 = "";
+            return Tokens(begin).next_significant().map(|_| begin);
+        }
+        while let Some((token, tail)) = token(self.0) {
+            let rest = std::mem::replace(&mut self.0, tail);
+            state = state.after(token);
+            if token != Token::Semicolon || state != State::Start {
+                empty &= token == Token::Space;
+            } else if empty {
+                begin = tail;
+            } else {
+                return Some(&begin[..begin.len() - rest.len()]);
+            }
+        }
+        (!empty).then_some(begin)
+    }
+}
+
+/// All statements of a [`Script`]. The list can take eight times the memory of the text.
 #[must_use]
 pub fn statements(script: &str) -> Vec<&str> {
-    if !script.contains(';') {
-        return Tokens(script)
-            .find(|token| *token != Token::Space)
-            .map(|_| script)
-            .into_iter()
-            .collect();
-    }
-    let mut parts = Vec::new();
-    let (mut state, mut begin, mut rest, mut empty) = (State::Start, script, script, true);
-    while let Some((token, tail)) = token(rest) {
-        state = state.after(token);
-        if token == Token::Semicolon && state == State::Start {
-            if !empty {
-                parts.push(&begin[..begin.len() - rest.len()]);
-            }
-            (begin, empty) = (tail, true);
-        } else {
-            empty &= token == Token::Space;
-        }
-        rest = tail;
-    }
-    if !empty {
-        parts.push(begin);
-    }
-    parts
+    Script(script).collect()
 }
 
 /// The length in bytes of the first statement of `script`, with its semicolon and any empty statements

@@ -106,6 +106,16 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
     /// # Errors
     /// [`WireError`]. The connection is unusable afterwards.
     pub async fn next(&mut self) -> Option<Result<T, WireError>> {
+        let decode = |frame: BytesMut| quorate_codec::decode(&frame).ok();
+        let frame = self.next_frame().await?;
+        Some(frame.and_then(|frame| decode(frame).ok_or(WireError::Malformed)))
+    }
+
+    /// Like [`Self::next`], but leaves it to the caller to decode the message.
+    ///
+    /// # Errors
+    /// [`WireError`]. The connection is unusable afterwards.
+    pub async fn next_frame(&mut self) -> Option<Result<BytesMut, WireError>> {
         let frame = match self.frames.next().await? {
             Ok(frame) => frame,
             Err(error) => {
@@ -123,7 +133,7 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
             let buffer = self.frames.read_buffer_mut();
             *buffer = BytesMut::from(&buffer[..]);
         }
-        Some(quorate_codec::decode(&frame).map_err(|_| WireError::Malformed))
+        Some(Ok(frame))
     }
 
     /// Returns how many bytes of the next message are buffered.

@@ -48,6 +48,7 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
+use quorate_core::budget::Reservation;
 use quorate_core::configuration::UserRole;
 use quorate_http::BodyReadTimeout;
 use serde::de::DeserializeOwned;
@@ -64,6 +65,7 @@ pub(crate) use self::route::{HranaRoute, match_route};
 pub(crate) use self::stream::values_bytes;
 use self::stream::{Stream, StreamExecutor, StreamState, TIMEOUT};
 use crate::auth::{Need, Peer};
+use crate::counted::Counted;
 use crate::gateway::Backend;
 use crate::http::App;
 use crate::http::request_body::{self, BodyError};
@@ -163,7 +165,8 @@ async fn respond(
         return Ok((StatusCode::OK, plain, text).into_response());
     }
     let context = gateway.admit(&parts.headers, selector).await?;
-    let (body, _memory) = request_body::read(body).await?;
+    let (bytes, mut memory) = request_body::read(body).await?;
+    let body = JsonRequest { bytes, memory: &mut memory };
     context.reauthorize()?;
     match endpoint {
         Endpoint::Execute => Box::pin(context.execute(body)).await,
@@ -273,8 +276,12 @@ impl RequestContext {
         self.backend.baton_key(&self.database)
     }
 
-    async fn pipeline(self, body: Bytes, is_version_3: bool) -> Result<Response, HranaRejection> {
-        let PipelineRequest { baton, requests } = json(&body).await?;
+    async fn pipeline(
+        self,
+        body: JsonRequest<'_>,
+        is_version_3: bool,
+    ) -> Result<Response, HranaRejection> {
+        let PipelineRequest { baton, requests } = body.parse().await?;
         if requests.len() > REQUESTS_MAX {
             return Err(HranaRejection::malformed(format!(
                 "pipeline has {} requests, but the limit is {REQUESTS_MAX}; no changes were made",
@@ -329,8 +336,8 @@ impl RequestContext {
         Ok(held.respond_with(PipelineResponse { baton, results }.to_json(), &ROW_FORMAT))
     }
 
-    async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
-        let proto::CursorRequest { baton, batch } = json(&body).await?;
+    async fn cursor(self, body: JsonRequest<'_>) -> Result<Response, HranaRejection> {
+        let proto::CursorRequest { baton, batch } = body.parse().await?;
         let mut stream = self.stream(baton.as_deref())?;
         stream.state.connection.set_sees_autocommit(true);
         stream.state.expect_batch(&batch);
@@ -341,8 +348,8 @@ impl RequestContext {
         Ok(cursor::response(baton, steps, held))
     }
 
-    async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
-        let ExecuteRequest { stmt } = json(&body).await?;
+    async fn execute(self, body: JsonRequest<'_>) -> Result<Response, HranaRejection> {
+        let ExecuteRequest { stmt } = body.parse().await?;
         let mut stream = self.stream(None)?;
         let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         let result = executor.execute(stmt).await;
@@ -351,8 +358,8 @@ impl RequestContext {
         Ok(executor.finish().respond_with(V1Response { result }.to_json(), &ROW_FORMAT))
     }
 
-    async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
-        let BatchRequest { batch } = json(&body).await?;
+    async fn batch(self, body: JsonRequest<'_>) -> Result<Response, HranaRejection> {
+        let BatchRequest { batch } = body.parse().await?;
         let mut stream = self.stream(None)?;
         let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         let steps = batch::run(&mut executor, batch).await;
@@ -409,23 +416,34 @@ impl From<BodyError> for HranaRejection {
     fn from(error: BodyError) -> Self {
         let code = match error {
             BodyError::Incomplete => "HRANA_PROTO_ERROR",
-            BodyError::TooLarge => "REQUEST_TOO_LARGE",
+            BodyError::TooLarge | BodyError::TooManyValues => "REQUEST_TOO_LARGE",
             BodyError::Overloaded(error) => return Self::overloaded(error),
         };
         Self::new(error.status(), code, error.to_string())
     }
 }
 
-/// Parses a body as JSON, ignoring its content type.
-async fn json<T: DeserializeOwned + Send + 'static>(body: &Bytes) -> Result<T, HranaRejection> {
-    // Validating the whole text at once is cheaper than validating each string.
-    let parse = |body: &[u8]| match str::from_utf8(body) {
-        Ok(text) => serde_json::from_str(text),
-        Err(_) => serde_json::from_slice(body),
-    };
-    request_body::parse_with(body, parse).await.map_err(|error| {
-        HranaRejection::malformed(format!("malformed request: {error}; no changes were made"))
-    })
+/// The body of a request, and the reservation that lasts until the request is answered.
+struct JsonRequest<'m> {
+    bytes: Bytes,
+    memory: &'m mut Reservation,
+}
+
+impl JsonRequest<'_> {
+    /// Parses the body as JSON, ignoring its content type.
+    async fn parse<T: DeserializeOwned + Send + 'static>(self) -> Result<T, HranaRejection> {
+        // Validating the whole text at once is cheaper than validating each string.
+        let parse = |body: &[u8]| {
+            request_body::count(|| match str::from_utf8(body) {
+                Ok(text) => serde_json::from_str(text),
+                Err(_) => serde_json::from_slice(body),
+            })
+        };
+        let counted = request_body::parse_with(&self.bytes, parse).await;
+        request_body::reserve(counted, self.memory)?.map(|Counted(value)| value).map_err(|error| {
+            HranaRejection::malformed(format!("malformed request: {error}; no changes were made"))
+        })
+    }
 }
 
 /// The error for a `SAVEPOINT` whose stream is closed right after it. PyPI `libsql` does that, and

@@ -91,7 +91,7 @@ impl PreparedRequest {
         match self {
             Self::Execute { statement, .. } => Box::new(iter::once(Cow::Borrowed(statement))),
             Self::Batch(steps) => Box::new(batch::upcoming(&[], steps)),
-            Self::Sequence(script) => Box::new(lexer::statements(script).into_iter().map(owned)),
+            Self::Sequence(script) => Box::new(lexer::Script(script).map(owned)),
             Self::Close | Self::Describe(_) | Self::GetAutocommit | Self::Answered(_) => {
                 Box::new(iter::empty())
             }
@@ -116,12 +116,11 @@ async fn sequence(
     script: &str,
     later: &[PreparedRequest],
 ) -> Result<(), Error> {
-    let mut rest = lexer::statements(script).into_iter();
+    let mut rest = lexer::Script(script);
     while let Some(sql) = rest.next() {
         let statement = Statement::new(sql);
-        let whole = executor.look_ahead(&statement, || {
-            rest.as_slice().iter().copied().map(owned).chain(upcoming(later))
-        });
+        let whole =
+            executor.look_ahead(&statement, || rest.clone().map(owned).chain(upcoming(later)));
         executor.statement_of(whole, statement, &|_| false).await?;
     }
     Ok(())

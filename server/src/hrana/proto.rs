@@ -104,7 +104,8 @@ impl TryFrom<RequestFields> for StreamRequest {
     }
 }
 
-fn required<T>(field: Option<T>, name: &str) -> Result<T, String> {
+/// The value of a field that the type of its object requires.
+pub(super) fn required<T>(field: Option<T>, name: &str) -> Result<T, String> {
     field.ok_or_else(|| format!("missing field `{name}`"))
 }
 

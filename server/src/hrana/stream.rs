@@ -87,7 +87,7 @@ impl StreamState {
     }
 
     fn script_commits(&self, script: &str) -> bool {
-        lexer::statements(script).iter().any(|sql| self.connection.is_commit(sql))
+        lexer::Script(script).any(|sql| self.connection.is_commit(sql))
     }
 }
 
@@ -249,7 +249,7 @@ impl<'r> StreamExecutor<'r> {
     /// Builds a statement with its arguments, checking that it is a single statement.
     pub(super) fn prepare(&mut self, stmt: Stmt) -> Result<Statement, Error> {
         let sql = self.owned_sql(stmt.text)?;
-        match lexer::statements(&sql).len() {
+        match lexer::Script(&sql).take(2).count() {
             1 => {}
             0 => return Err(no_statement()),
             _ => {
@@ -304,7 +304,7 @@ impl<'r> StreamExecutor<'r> {
     pub(super) async fn describe(&mut self, sql: &str) -> Result<Description, Error> {
         self.check_response_size()?;
         // A driver may prepare text with several statements. It runs only the first.
-        let sql = lexer::statements(sql).first().map(|first| (*first).to_owned());
+        let sql = lexer::Script(sql).next().map(str::to_owned);
         let described = self
             .connection
             .describe(&mut self.transport, Statement::new(sql.ok_or_else(no_statement)?))

@@ -4,7 +4,6 @@
 //! A request becomes a Hrana batch on a temporary stream. The response has one entry per statement:
 //! its results, its error, or `null` if it was skipped after an error.
 
-use axum::body::Bytes;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -19,7 +18,7 @@ use super::proto::{
     Batch, BatchStep, Condition, NamedArg, RequestValue, SqlText, Stmt, StmtResult, WantedRows,
 };
 use super::stream::StreamExecutor;
-use super::{RequestContext, json};
+use super::{JsonRequest, RequestContext};
 use crate::api::sql::SqlArgs;
 use crate::gateway::results::{RowFormat, array_placeholder, write_json};
 use crate::http::routes::sql;
@@ -81,8 +80,11 @@ fn stmt(sql: impl Into<String>) -> Stmt {
 
 /// Runs a request. Several statements form one transaction, unless they have transaction control
 /// of their own. A single one runs alone, so that it can be `VACUUM`.
-pub(super) async fn run(context: RequestContext, body: Bytes) -> Result<Response, HranaRejection> {
-    let RequestBody { statements } = json(&body).await?;
+pub(super) async fn run(
+    context: RequestContext,
+    body: JsonRequest<'_>,
+) -> Result<Response, HranaRejection> {
+    let RequestBody { statements } = body.parse().await?;
     let count = statements.len();
     let is_wrapped = count > 1
         && !statements.iter().any(|query| StatementKind::of(query.sql()).controls_transaction());

@@ -4,16 +4,21 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use axum::Json;
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, Request};
+use axum::http::StatusCode;
 use axum::response::Response;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{DeserializeOwned, MapAccess, Visitor};
+use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use super::error_response;
+use super::{ApiError, error_response};
+use crate::counted::{Allowance, Counted};
+
+/// Several times what the largest settings take. A body of 2 MB could otherwise take 160.
+const ALLOWANCE: Allowance = Allowance { bytes: 16 << 20, elements: usize::MAX };
 
 /// A required JSON body.
 pub(crate) struct JsonBody<T>(pub(super) T);
@@ -48,9 +53,13 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let parsed =
-            <Json<Map<String, Value>> as FromRequest<S>>::from_request(request, state).await;
-        parsed.and_then(typed).map(Self).map_err(|it| rejection_response(&it))
+        let (parts, body) = request.into_parts();
+        // axum checks the content type only while extracting, so give it a trivial body.
+        let headers_only = Request::from_parts(parts.clone(), Body::from("null"));
+        let checked = Json::<IgnoredAny>::from_request(headers_only, state).await;
+        checked.map(drop).map_err(|it| rejection_response(&it))?;
+        let bytes = Bytes::from_request(Request::from_parts(parts, body), state).await;
+        typed(&bytes.map_err(|it| rejection_response(&it.into()))?).map(Self).map_err(Into::into)
     }
 }
 
@@ -59,20 +68,25 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for JsonBodyO
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
         // Axum's optional extractor would ignore a body that lacks a content type.
-        let parsed = match Bytes::from_request(request, state).await {
-            Ok(bytes) if bytes.is_empty() => Ok(T::default()),
-            Ok(bytes) => Json::from_bytes(&bytes).and_then(typed),
-            Err(rejection) => Err(rejection.into()),
-        };
-        parsed.map(Self).map_err(|rejection| rejection_response(&rejection))
+        match Bytes::from_request(request, state).await {
+            Ok(bytes) if bytes.is_empty() => Ok(Self(T::default())),
+            Ok(bytes) => typed(&bytes).map(Self).map_err(Into::into),
+            Err(rejection) => Err(rejection_response(&rejection.into())),
+        }
     }
 }
 
 /// Reads an object as a `T`. As in JSON Schema, `5.0` is an integer.
-fn typed<T: DeserializeOwned>(Json(object): Json<Map<String, Value>>) -> Result<T, JsonRejection> {
+fn typed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    let invalid =
+        |rejection: JsonRejection| ApiError::new(rejection.status(), rejection.body_text());
+    let too_large =
+        |_| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the body has too many values");
+    let parse = || Json::<Counted<Map<String, Value>>>::from_bytes(bytes);
+    let Json(Counted(object)) = ALLOWANCE.spend(parse).map_err(too_large)?.0.map_err(invalid)?;
     let mut value = Value::Object(object);
     normalize_integers(&mut value);
-    Json::from_bytes(value.to_string().as_bytes()).map(|Json(body)| body)
+    Json::from_bytes(value.to_string().as_bytes()).map(|Json(body)| body).map_err(invalid)
 }
 
 fn normalize_integers(value: &mut Value) {

@@ -24,6 +24,7 @@ use super::routes::sql::SqlAccess;
 use super::{App, cors, cut_off, request_body};
 use crate::api::sql::SqlBody;
 use crate::auth::{Need, Peer, Principal};
+use crate::counted::Counted;
 use crate::gateway::Backend;
 use crate::{auth, hrana};
 
@@ -43,16 +44,18 @@ impl FastPath {
         principal: Principal,
     ) -> Result<Response, Infallible> {
         let (parts, body) = request.into_parts();
-        let (body, memory) = match request_body::read(body).await {
+        let (body, mut memory) = match request_body::read(body).await {
             Ok(read) => read,
             Err(error) => return Ok(error.into_response()),
         };
-        match serde_json::from_slice::<Object<SqlBody>>(&body) {
-            Ok(Object(body)) => {
+        let parse = || serde_json::from_slice::<Counted<Object<SqlBody>>>(&body);
+        match request_body::reserve(request_body::count(parse), &mut memory) {
+            Ok(Ok(Counted(Object(body)))) => {
                 let node = Backend::Node(self.app, principal);
                 Ok(sql::run(&node, database, None, body, access).await)
             }
-            Err(_) => {
+            Err(error) => Ok(error.into_response()),
+            Ok(Err(_)) => {
                 drop(memory);
                 let mut request = Request::from_parts(parts, Body::from(body));
                 request.extensions_mut().insert(self.peer);

@@ -22,10 +22,18 @@ use super::error_response;
 use crate::admission::{
     CHECK_INTERVAL, PartialRequest, RETRY_AFTER_SECONDS, budget, request_bytes_max,
 };
+use crate::counted::{Allowance, Counted, Exceeded};
 
 /// A rejected body is read and discarded up to this far beyond the limit, so that the client
 /// receives the error response instead of a connection reset.
 const DRAIN_BYTES_MAX: usize = 1024 * 1024 * 1024;
+
+/// No valid request has a longer list. The margin leaves it to the specific limits to report a
+/// request that is a little too long.
+const LIST_LENGTH_MAX: usize = 2 * super::routes::sql::STATEMENTS_MAX;
+
+/// What the few lists of a tiny request take, with their spare capacity.
+const ESSENTIAL_BYTES_MAX: usize = 4 * TINY_BYTES_MAX;
 
 /// Why a body was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -38,6 +46,12 @@ pub(crate) enum BodyError {
         request_bytes_max()
     )]
     TooLarge,
+    #[error(
+        "request has too many values: a list may have {LIST_LENGTH_MAX}, and all together may take \
+         {} bytes once they are parsed; split it or raise --max-request-size. No changes were made",
+        request_bytes_max()
+    )]
+    TooManyValues,
     #[error(transparent)]
     Overloaded(#[from] Overloaded),
 }
@@ -46,7 +60,7 @@ impl BodyError {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::Incomplete => StatusCode::BAD_REQUEST,
-            Self::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::TooLarge | Self::TooManyValues => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Overloaded(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
@@ -110,6 +124,25 @@ async fn read_within_budget(
     Err(Overloaded.into())
 }
 
+/// Calls `parse`, which deserializes JSON as a [`Counted`] value. Also returns the memory of its lists.
+pub(crate) fn count<T>(parse: impl FnOnce() -> T) -> Result<(T, usize), BodyError> {
+    let allowance = Allowance { bytes: request_bytes_max(), elements: LIST_LENGTH_MAX };
+    allowance.spend(parse).map_err(|Exceeded| BodyError::TooManyValues)
+}
+
+/// Extends the reservation of a request to the memory that [`count`] has found.
+pub(crate) fn reserve<T>(
+    counted: Result<(T, usize), BodyError>,
+    memory: &mut Reservation,
+) -> Result<T, BodyError> {
+    let (parsed, bytes) = counted?;
+    // A request with a few values may end a transaction, and is never refused.
+    if bytes > ESSENTIAL_BYTES_MAX {
+        memory.grow_to(bytes)?;
+    }
+    Ok(parsed)
+}
+
 /// Calls `parse` on `input`, on a blocking thread if the input is large.
 pub(crate) async fn parse_with<T: Send + 'static>(
     input: &Bytes,
@@ -142,15 +175,19 @@ impl<S: Send + Sync, T: DeserializeOwned + Send + 'static> FromRequest<S> for La
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
         let (parts, body) = request.into_parts();
-        let (body, reservation) = read(body).await.map_err(BodyError::into_response)?;
+        let (body, mut reservation) = read(body).await.map_err(BodyError::into_response)?;
         // axum checks the content type only while extracting, so give it a trivial body.
         let headers_only = Request::from_parts(parts, Body::from("null"));
         let parsed = match Json::<IgnoredAny>::from_request(headers_only, state).await {
-            Ok(_) => parse_with(&body, Json::<Object<T>>::from_bytes).await,
+            Ok(_) => {
+                let parse = |body: &[u8]| count(|| Json::<Counted<Object<T>>>::from_bytes(body));
+                let counted = parse_with(&body, parse).await;
+                reserve(counted, &mut reservation).map_err(BodyError::into_response)?
+            }
             Err(rejection) => Err(rejection),
         };
         parsed
-            .map(|Json(Object(value))| Self(value, reservation))
+            .map(|Json(Counted(Object(value)))| Self(value, reservation))
             .map_err(|e| rejection_response(&e))
     }
 }

@@ -28,6 +28,7 @@ use super::progress::ProgressRelay;
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT, VERSION_REFUSAL};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
 use crate::auth::{Denial, Need, Peer, Principal, authenticate_client};
+use crate::counted::{Allowance, Counted};
 use crate::http::{App, WRITE_TIMEOUT};
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
@@ -246,14 +247,14 @@ impl ClientConnection {
                         wire::frame(&ToClient::Progress(id), &mut self.out);
                     }
                 }
-                message = incoming.next(),
+                frame = incoming.next_frame(),
                     if close_deadline.is_none() && self.accepts_requests() =>
                 {
-                    let Some(message) = message else { return Ok(()) };
+                    let Some(frame) = frame else { return Ok(()) };
                     self.last_read = Instant::now();
                     let leftover = incoming.buffered_bytes();
                     incoming.stream_mut().end_message(leftover);
-                    if let Some((id, request, memory)) = self.handle_message(message?)? {
+                    if let Some((id, request, memory)) = self.handle_frame(&frame?)? {
                         let (app, listener) = (self.app.clone(), self.progress.listener(id));
                         let principal = self.principal.clone();
                         in_flight.push(async move {
@@ -302,10 +303,19 @@ impl ClientConnection {
         if self.is_far_behind() { Err(ConnectionError::SlowClient) } else { Ok(()) }
     }
 
-    fn handle_message(
+    fn handle_frame(
         &mut self,
-        message: ToServer,
-    ) -> Result<Option<(u64, Request, Reservation)>, DuplicateRequestId> {
+        frame: &[u8],
+    ) -> Result<Option<(u64, Request, Reservation)>, ConnectionError> {
+        let max = request_bytes_max();
+        let allowance = Allowance { bytes: max, elements: usize::MAX };
+        let Ok((decoded, _)) = allowance.spend(|| quorate_codec::decode(frame)) else {
+            let id = request_id(frame).ok_or(WireError::Malformed)?;
+            let response = Response::from(RequestError::TooLarge { max });
+            wire::frame(&ToClient::Reply { id, response }, &mut self.out);
+            return Ok(None);
+        };
+        let Counted(message) = decoded.map_err(|_| WireError::Malformed)?;
         match self.service.on_message(message)? {
             client::ServiceAction::Execute(id, request) => match admit(&request) {
                 Ok(memory) => {
@@ -375,6 +385,11 @@ impl ClientConnection {
         }
         Ok(false)
     }
+}
+
+/// The id of a [`ToServer::Sql`] that cannot be decoded. It follows the variant and the mask of fields.
+fn request_id(frame: &[u8]) -> Option<u64> {
+    quorate_codec::take::<(u32, u64, u64)>(frame).ok().map(|((_, _, id), _)| id)
 }
 
 /// Checks a request's size, and reserves its memory.

@@ -31,6 +31,9 @@ const CACHED_SQL_BYTES_MAX: usize = 64 * 1024;
 /// The length limit in bytes is at least this, however small the memory limit is.
 const LENGTH_MIN: u64 = 1 << 20;
 
+/// A token of one byte takes 40 in a list.
+const TOKENS_MAX: usize = 1_000_000;
+
 /// A connection's statement cache, with the properties of each statement.
 pub(crate) struct StatementCache {
     pub(crate) authorizer: Authorizer,
@@ -100,6 +103,7 @@ impl StatementCache {
         sql: &str,
         limits: &SqlLimits,
     ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
+        check_token_count(sql)?;
         let filtered = visible_schema::rewrite(sql);
         if let Some(scope) =
             self.application.as_ref().filter(|it| filtered.is_some() && it.authorized().is_some())
@@ -175,6 +179,7 @@ impl StatementCache {
         sql: &str,
         limits: &SqlLimits,
     ) -> Result<Rows, ExecError> {
+        check_token_count(sql)?;
         check_sql(sql, limits)?;
         if AlterColumn::parse(sql).is_some() {
             return Ok(describe_write());
@@ -373,6 +378,24 @@ fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
 #[cfg(test)]
 pub(crate) const PANIC_SQL: &str = "SELECT 'a panic'";
 
+/// Refuses a statement of which the engine would list more tokens than [`TOKENS_MAX`]. It lists none
+/// of a query or a row change, unless that reads the schema.
+pub(crate) fn check_token_count(sql: &str) -> Result<(), ExecError> {
+    use StatementKind::{Dml, Query, With};
+    let is_listed = || {
+        !matches!(StatementKind::of(sql), Query | With | Dml)
+            || visible_schema::may_read_listing(sql)
+    };
+    if sql.len() > TOKENS_MAX && is_listed() && lexer::Tokens(sql).nth(TOKENS_MAX).is_some() {
+        let message = format!(
+            "the statement has more than {TOKENS_MAX} tokens, which is the limit for one that \
+             changes or reads the schema"
+        );
+        return Err(refusal(SqlErrorKind::TooLarge, message));
+    }
+    Ok(())
+}
+
 /// Checks a statement's text before it is compiled.
 fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
     #[cfg(test)]
@@ -386,7 +409,7 @@ fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
     if sql.contains('\0') {
         return Err(refusal(SqlErrorKind::Statement, "the SQL contains a NUL character"));
     }
-    if lexer::statements(sql).len() > 1 {
+    if lexer::Script(sql).nth(1).is_some() {
         // Compiling would recurse once per statement, and one text can hold many thousands.
         return Err(refusal(SqlErrorKind::Statement, MULTIPLE_STATEMENTS));
     }

@@ -190,7 +190,7 @@ fn restore_object(
         .iter()
         .find_map(|prefix| Some((*prefix, definition.strip_prefix(prefix)?)))
         .ok_or_else(malformed)?;
-    if lexer::statements(definition).len() != 1 {
+    if lexer::Script(definition).take(2).count() != 1 {
         return Err(malformed());
     }
     let table = quoted(name);

@@ -15,7 +15,7 @@ use super::authorizer::StatementInfo;
 use super::brief::cut_short_error;
 use super::executor::Executor;
 use super::last_change::needs_own_entry;
-use super::statement::{ResultBudget, bind, set_length_limit};
+use super::statement::{ResultBudget, bind, check_token_count, set_length_limit};
 use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
@@ -366,6 +366,7 @@ impl Executor {
         budget: &mut ResultBudget,
         flags: &mut TransactionFlags,
     ) -> Result<Rows, ExecError> {
+        check_token_count(&statement.sql)?;
         let mut dispatch = |executor: &mut Self| {
             executor.with_settings(statement, |executor| {
                 executor.statements.application = executor.counters.application(statement);

@@ -7,7 +7,7 @@
 use rusqlite::Connection;
 
 use crate::sqlite::ffi::query_table::{self, Query, QueryTable};
-use quorate_core::sql::lexer::{Lexeme, Token, lexemes};
+use quorate_core::sql::lexer::{Lexeme, Token, Tokens, first_word, lexemes};
 
 /// Turns the name of a listing into the name of its filtered twin.
 const PREFIX: &str = "_quorate_visible_";
@@ -56,7 +56,7 @@ pub(crate) fn original_name(column: &str) -> String {
 
 /// Returns `sql` with its listings replaced by filtered ones, or `None` if it reads none.
 pub(crate) fn rewrite(sql: &str) -> Option<String> {
-    if !mentions_listing(sql) {
+    if !may_read_listing(sql) {
         return None;
     }
     let words = lexemes(sql);
@@ -98,6 +98,13 @@ fn mentions_listing(sql: &str) -> bool {
             sql.get(at..at + end.len()).is_some_and(|text| text.eq_ignore_ascii_case(end))
         })
     })
+}
+
+/// Whether [`rewrite`] has to list the tokens of `sql`.
+pub(super) fn may_read_listing(sql: &str) -> bool {
+    let names_listing = |token| is_listing(&Lexeme { token, span: 0..0 });
+    mentions_listing(sql)
+        && (first_word(sql).eq_ignore_ascii_case("pragma") || Tokens(sql).any(names_listing))
 }
 
 fn is_listing(word: &Lexeme<'_>) -> bool {

@@ -9,7 +9,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Login;
-use super::messages::{SocketRequest, SocketResponse, StreamSql};
+use super::messages::SocketResponse;
+use super::requests::SocketRequest;
 use super::responder::{Completion, Outgoing};
 use super::worker::{self, Job, Operation};
 use crate::admission::budget;
@@ -85,7 +86,7 @@ impl Dispatcher {
         self.in_flight > 0
     }
 
-    /// Starts a request whose message had `bytes` bytes. Returns its result, or `None` if the
+    /// Starts a request whose message takes `bytes` bytes. Returns its result, or `None` if the
     /// response will come from [`Self::next_response`].
     pub(super) fn dispatch(
         &mut self,
@@ -138,10 +139,10 @@ impl Dispatcher {
             SocketRequest::Batch { stream_id, batch } => {
                 queue(stream_id, StreamRequest::Batch { batch })
             }
-            SocketRequest::Sequence(StreamSql { stream_id, text }) => {
+            SocketRequest::Sequence { stream_id, text } => {
                 queue(stream_id, StreamRequest::Sequence(text))
             }
-            SocketRequest::Describe(StreamSql { stream_id, text }) => {
+            SocketRequest::Describe { stream_id, text } => {
                 queue(stream_id, StreamRequest::Describe(text))
             }
             SocketRequest::GetAutocommit { stream_id } => {

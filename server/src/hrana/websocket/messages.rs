@@ -1,50 +1,9 @@
-//! JSON messages of Hrana over WebSocket. Statements and results are the same as over HTTP.
+//! The JSON messages that a server sends over WebSocket. Results are the same as over HTTP.
 
-use serde::Deserialize;
 use tungstenite::Message;
 
 use crate::hrana::output::{Json, append};
-use crate::hrana::proto::{Batch, Error, SqlText, Stmt, StreamResponse};
-
-/// A message from the client.
-#[derive(Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
-pub(super) enum ClientMessage {
-    Hello { jwt: Option<String> },
-    Request { request_id: i32, request: SocketRequest },
-}
-
-/// The part of a malformed request that is needed to respond to it.
-#[derive(Deserialize)]
-pub(super) struct RequestEnvelope {
-    pub(super) request_id: i32,
-}
-
-/// A request. The client chooses all IDs.
-#[derive(Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
-pub(super) enum SocketRequest {
-    OpenStream { stream_id: i32 },
-    CloseStream { stream_id: i32 },
-    Execute { stream_id: i32, stmt: Stmt },
-    Batch { stream_id: i32, batch: Batch },
-    Sequence(StreamSql),
-    Describe(StreamSql),
-    GetAutocommit { stream_id: i32 },
-    StoreSql { sql_id: i32, sql: String },
-    CloseSql { sql_id: i32 },
-    OpenCursor { stream_id: i32, cursor_id: i32, batch: Batch },
-    FetchCursor { cursor_id: i32, max_count: usize },
-    CloseCursor { cursor_id: i32 },
-}
-
-/// SQL text for a stream.
-#[derive(Deserialize)]
-pub(super) struct StreamSql {
-    pub(super) stream_id: i32,
-    #[serde(flatten)]
-    pub(super) text: SqlText,
-}
+use crate::hrana::proto::{Error, StreamResponse};
 
 /// A message from the server.
 pub(super) enum ServerMessage {
@@ -88,7 +47,7 @@ impl From<ServerMessage> for Message {
     }
 }
 
-/// The successful response to a [`SocketRequest`] other than `fetch_cursor`, which is streamed.
+/// The successful response to a request other than `fetch_cursor`, which is streamed.
 pub(super) enum SocketResponse {
     OpenStream,
     CloseStream,

@@ -15,6 +15,7 @@
 mod dispatcher;
 mod handshake;
 mod messages;
+mod requests;
 mod responder;
 mod socket;
 mod worker;
@@ -37,15 +38,17 @@ use tungstenite::{Message, Utf8Bytes};
 
 use self::dispatcher::Dispatcher;
 use self::handshake::WebSocket;
-use self::messages::{ClientMessage, RequestEnvelope, ServerMessage};
+use self::messages::ServerMessage;
+use self::requests::{ClientMessage, RequestEnvelope};
 use self::responder::Outgoing;
 use super::errors::HranaRejection;
 use super::proto::Error;
 use super::route::DatabaseSelector;
 use super::{Gateway, RequestContext};
 use crate::admission::{budget, request_bytes_max};
+use crate::counted::Counted;
 use crate::gateway::Backend;
-use crate::http::request_body::parse_with;
+use crate::http::request_body::{count, parse_with};
 use crate::http::upgrade::UpgradeGuard;
 use crate::shutdown::Phase;
 
@@ -160,7 +163,8 @@ impl Connection {
                     break;
                 }
             }
-            tracing::debug!(%code, reason, "closing a WebSocket connection");
+            // The reason can quote a value of the client's.
+            tracing::debug!(%code, "closing a WebSocket connection");
             reason.truncate(reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX));
             let _ =
                 self.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await;
@@ -191,7 +195,7 @@ impl Connection {
             })?,
             () = self.guard.shutdown(Phase::Draining) => return Err(Disconnect::shutdown()),
         };
-        let Ok(ClientMessage::Hello { jwt }) = serde_json::from_str(&text) else {
+        let Ok((ClientMessage::Hello { jwt }, _)) = parse(text.as_bytes()) else {
             return Err(Disconnect::protocol_error("the first message must be a valid hello"));
         };
         let login = self.hello(jwt).await?;
@@ -282,26 +286,30 @@ impl Connection {
             };
             return self.send(ServerMessage::response(request_id, Err(error.into()))).await;
         }
-        match parse_with(&text.clone().into(), |text| serde_json::from_slice(text)).await {
-            Ok(ClientMessage::Hello { jwt }) => *login = self.hello(jwt).await?,
-            Ok(ClientMessage::Request { request_id, .. }) if login.is_revoked() => {
+        match parse_with(&text.clone().into(), parse).await {
+            Ok((ClientMessage::Hello { jwt }, _)) => *login = self.hello(jwt).await?,
+            Ok((ClientMessage::Request { request_id, .. }, _)) if login.is_revoked() => {
                 let message = "permission denied: access was revoked; no changes were made";
                 let error = Error::new("AUTH_FORBIDDEN", message);
                 self.send(ServerMessage::ResponseError { request_id, error }).await?;
                 return Err(Disconnect::revoked());
             }
-            Ok(ClientMessage::Request { request_id, request }) => {
-                if let Some(result) = dispatcher.dispatch(request_id, request, text.len(), login) {
+            Ok((ClientMessage::Request { request_id, request }, bytes)) => {
+                // A small message can be a large one once it is parsed.
+                let has_grown = memory.is_none() && bytes > SMALL_BYTES_MAX;
+                let result = match has_grown.then(|| budget().admit(bytes, false)) {
+                    Some(Err(error)) => Some(Err(error.into())),
+                    _ => dispatcher.dispatch(request_id, request, bytes, login),
+                };
+                if let Some(result) = result {
                     self.send(ServerMessage::response(request_id, result)).await?;
                 }
             }
             // If the request can be identified, only that request fails.
             Err(error) => {
                 let Ok(RequestEnvelope { request_id }) = serde_json::from_str(text) else {
-                    return Err(Disconnect::protocol_error(format!("malformed message: {error}")));
+                    return Err(Disconnect::protocol_error(error.message));
                 };
-                let error =
-                    Error::malformed(format!("malformed request: {error}; no changes were made"));
                 self.send(ServerMessage::ResponseError { request_id, error }).await?;
             }
         }
@@ -334,6 +342,15 @@ impl Connection {
     }
 }
 
+/// Parses a message. Also returns its length, or the memory of its lists if that is more.
+fn parse(text: &[u8]) -> Result<(ClientMessage, usize), Error> {
+    let counted = count(|| serde_json::from_slice(text));
+    let (parsed, bytes) = counted.map_err(|error| HranaRejection::from(error).error)?;
+    parsed.map(|Counted(message)| (message, bytes.max(text.len()))).map_err(|error| {
+        Error::malformed(format!("malformed request: {error}; no changes were made"))
+    })
+}
+
 /// Receives the next text message, or `None` for a ping or pong. Safe to cancel.
 async fn receive(socket: &mut WebSocket) -> Result<Option<Utf8Bytes>, Disconnect> {
     match socket.next().await {
@@ -353,5 +370,23 @@ async fn receive(socket: &mut WebSocket) -> Result<Option<Utf8Bytes>, Disconnect
             }
             _ => Disconnect::Closed,
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse;
+
+    #[test]
+    fn message_counts_with_the_memory_of_its_lists() {
+        let parse_steps = |count: usize| {
+            let steps = vec![r#"{"stmt":{}}"#; count].join(",");
+            let request =
+                format!(r#"{{"type":"batch","stream_id":1,"batch":{{"steps":[{steps}]}}}}"#);
+            let text = format!(r#"{{"type":"request","request_id":1,"request":{request}}}"#);
+            parse(text.as_bytes()).map(|(_, bytes)| bytes / text.len()).map_err(|error| error.code)
+        };
+        assert!(parse_steps(1_000).is_ok_and(|multiple| multiple > 4));
+        assert_eq!(parse_steps(300_000), Err("REQUEST_TOO_LARGE".to_owned()));
     }
 }
