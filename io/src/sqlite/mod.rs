@@ -26,9 +26,9 @@
 //! - **Virtual tables** (full-text indexes, R-Trees) are replicated through their shadow tables.
 //!   If merging a full-text index would make a write too large, the merge runs first and is
 //!   replicated as SQL.
-//! - **`PRAGMA foreign_keys`** sets a property of the database. It takes effect immediately, even
-//!   inside a transaction, and stays in effect on every copy. A new database enforces foreign keys.
-//!   A client that acts as a connection overrides it in its own state instead.
+//! - **`PRAGMA default_foreign_keys`** sets a property of the database, which starts as on.
+//!   `PRAGMA foreign_keys` overrides it until the transaction ends, and a client that acts as a
+//!   connection overrides it in its own state. Both pragmas take effect inside a transaction.
 //!   `PRAGMA defer_foreign_keys` lasts until its transaction ends.
 //! - `PRAGMA user_version` and `application_id` are replicated as SQL.
 //! - **`VACUUM`** keeps the content, rowids included. Each copy rebuilds its own file.
@@ -109,6 +109,7 @@ pub(crate) use checksum::damage::DamageWatch;
 pub(crate) use checksum::{PageSize, verify_file};
 pub(crate) use errors::fault_path;
 pub(crate) use errors::{catch_panic, panic_to_fault};
+pub use execute::pragmas::changes_defaults;
 pub use execute::query::is_query;
 pub use execute::reader::SqliteReader;
 pub(crate) use execute::reader::check_copy_integrity;

@@ -21,6 +21,7 @@ mod principal;
 mod rate_limit;
 mod reauthorize;
 mod signed;
+mod sql_role;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -35,7 +36,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use quorate_core::configuration::{Caller, Configuration, HostState, PasswordHash, UserRole};
-use quorate_core::sql::{Op, RequestError};
+use quorate_core::sql::RequestError;
 use quorate_io::net::Source;
 
 use self::admin_token::AdminToken;
@@ -419,24 +420,24 @@ impl AppState {
     pub(crate) fn authorize_sql(
         &self,
         principal: &Principal,
-        database: &str,
-        op: &Op,
+        request: &quorate_core::sql::Request,
     ) -> Result<(), RequestError> {
-        let role = if op.is_read_only() { UserRole::Reader } else { UserRole::Writer };
+        let (database, op, role) = (&request.database, &request.op, sql_role::required_by(request));
         let Err(denial) = self.check(principal, Need::Database(database, role)) else {
             let is_restoring = || {
                 self.handle
                     .configuration()
                     .is_some_and(|it| HostState::of(&it).restoration.is_some())
             };
-            return match role == UserRole::Writer && is_restoring() {
+            return match role != UserRole::Reader && is_restoring() {
                 true => Err(RequestError::Unavailable(RESTORING.to_owned())),
                 false => Ok(()),
             };
         };
         // This is how a plain `BEGIN` finds out that its client may only read.
         if denial != Denial::Role || op.begins().is_none() {
-            self.record_denial(principal, &format!("SQL as a {role} of {database}"));
+            let article = if role == UserRole::Admin { "an" } else { "a" };
+            self.record_denial(principal, &format!("SQL as {article} {role} of {database}"));
         }
         Err(match denial {
             Denial::Hidden => RequestError::unknown_database(database),
@@ -445,8 +446,10 @@ impl AppState {
                 "this request requires a user or the node's admin token".into(),
             ),
             Denial::Role => {
-                let may_read = self.check(principal, Need::Database(database, UserRole::Reader));
-                let held = if may_read.is_ok() { UserRole::Reader } else { UserRole::Monitor };
+                let holds =
+                    |role: &_| self.check(principal, Need::Database(database, *role)).is_ok();
+                let held = [UserRole::Writer, UserRole::Reader].into_iter().find(holds);
+                let held = held.unwrap_or(UserRole::Monitor);
                 RequestError::Denied(format!(
                     "permission denied: this statement requires the {role} role, but '{}' is a \
                      {held}",

@@ -14,14 +14,14 @@ use super::{clone, commit_change, db_config, print_warnings, warn_if_pending};
 use crate::api::admin::Change;
 use crate::api::databases::{CreateRequest, DatabaseView};
 use crate::api::settings::SettingsJson;
-use crate::api::sql::{SqlBody, SqlResponse};
+use crate::api::sql::{SqlBody, SqlResponse, StatementBody};
 use crate::api_client::{Client, segment};
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
 use crate::output::{print, print_json, table, terminal};
 
-const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
+const FOREIGN_KEYS_OFF: &str = "PRAGMA default_foreign_keys = OFF";
 
 /// The value of a flag that turns a setting on or off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -305,8 +305,10 @@ fn create_from(
 fn disable_foreign_keys(client: &Client, database: &str) -> Result<(), Failure> {
     const TIMEOUT_SECONDS: u64 = 30;
 
+    // An owner of release 0.3.0 ignores the first statement, and stores the second.
+    let statement = |sql: &str| StatementBody { sql: sql.to_owned(), args: None };
     let body = SqlBody {
-        sql: Some(FOREIGN_KEYS_OFF.to_owned()),
+        statements: [FOREIGN_KEYS_OFF, "PRAGMA foreign_keys = OFF"].map(statement).into(),
         timeout_ms: Some(TIMEOUT_SECONDS * 1000),
         ..SqlBody::default()
     };

@@ -184,7 +184,7 @@ impl AppState {
         request: Request,
         on_progress: F,
     ) -> impl Future<Output = Result<sql::Response, Stopped>> + use<'_, F> {
-        if let Err(error) = self.authorize_sql(principal, &request.database, &request.op) {
+        if let Err(error) = self.authorize_sql(principal, &request) {
             return Either::Left(std::future::ready(Ok(error.into())));
         }
         let mut request = Work::request(request, principal.caller().cloned());

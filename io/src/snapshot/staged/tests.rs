@@ -121,8 +121,11 @@ fn rows_in(content: &[u8]) -> String {
 fn backup_of_a_copy_is_restored_with_its_settings() {
     let (dir, files) = server();
     let mut engine = files.open(LOG, Generation(1)).unwrap();
-    let setup =
-        ["PRAGMA foreign_keys = OFF", "CREATE TABLE t (k, v)", "INSERT INTO t VALUES (1, 2)"];
+    let setup = [
+        "PRAGMA default_foreign_keys = OFF",
+        "CREATE TABLE t (k, v)",
+        "INSERT INTO t VALUES (1, 2)",
+    ];
     let result = engine.execute(&[transaction(&setup)], &SqlLimits::default()).unwrap();
     assert!(result.outcomes[0].result.is_ok(), "{:?}", result.outcomes);
     let record = MetadataRecord { key: 7, value: Bytes::from_static(b"of another log") };

@@ -13,11 +13,28 @@ use rusqlite::config::DbConfig;
 
 use super::executor::Executor;
 use super::transaction::TransactionFlags;
-use crate::sqlite::errors::{ExecError, fault};
+use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::{has_deferred_violations, memory};
 use crate::sqlite::replicate::tables::quoted;
 
 impl Executor {
+    /// Runs `PRAGMA foreign_keys = on` for the rest of the transaction.
+    pub(crate) fn choose_foreign_keys(
+        &mut self,
+        on: bool,
+        flags: &mut TransactionFlags,
+    ) -> Result<(), ExecError> {
+        // Its sender expects a lasting effect, and must not be told that it has had one.
+        if flags.is_single_statement && on != self.enforces_foreign_keys() {
+            let message = "PRAGMA foreign_keys lasts only for its request, which has no other \
+                           statement; send it together with the statements that need it. An admin \
+                           can change the setting for all clients with PRAGMA default_foreign_keys";
+            return Err(refusal(SqlErrorKind::Unsupported, message));
+        }
+        flags.foreign_keys = Some(on);
+        Ok(self.override_foreign_keys(Some(on)).map_err(fault)?)
+    }
+
     /// Runs a schema statement. If it drops a parent table within a transaction, the children stay
     /// as they are.
     pub(super) fn keeping_children<T>(

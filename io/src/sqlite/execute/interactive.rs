@@ -145,7 +145,8 @@ impl Executor {
         }
         txn.results = ResultBudget::new(&txn.limits, step);
         let state = step.state.as_ref();
-        self.override_foreign_keys(state.and_then(|state| state.foreign_keys)).map_err(fault)?;
+        let foreign_keys = txn.flags.foreign_keys.or(state.and_then(|state| state.foreign_keys));
+        self.override_foreign_keys(foreign_keys).map_err(fault)?;
         if let Some(state) = state {
             self.counters.load(Some(state.clone()));
             if let Some(error) = self.adopt_temp_schema(txn, state)? {

@@ -7,9 +7,13 @@
 //!
 //! All names are in lower case.
 
+use quorate_core::sql::lexer::{Token, Tokens, first_word};
 use quorate_core::sql::{Column, Rows, Value};
 
 use super::settings::Setting;
+
+/// Sets the value of `foreign_keys` with which every client of a shard starts. SQLite has no such pragma.
+pub(crate) const DEFAULT_FOREIGN_KEYS: &str = "default_foreign_keys";
 
 /// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
 #[rustfmt::skip]
@@ -117,7 +121,9 @@ fn setting_reply(name: &str, value: &str) -> Option<PragmaReply> {
 
 fn is_known(name: &str) -> bool {
     let lists: [&[&str]; 4] = [&QUERY_PRAGMAS, &SETTING_PRAGMAS, &DISABLED_FLAGS, &REFUSED_PRAGMAS];
-    lists.iter().any(|list| list.contains(&name)) || Setting::named(name).is_some()
+    lists.iter().any(|list| list.contains(&name))
+        || name == DEFAULT_FOREIGN_KEYS
+        || Setting::named(name).is_some()
 }
 
 /// Parses a boolean pragma argument.
@@ -131,7 +137,20 @@ pub(crate) fn is_executed(name: &str, value: Option<&str>) -> bool {
     let replicated = ["application_id", "defer_foreign_keys", "foreign_keys", "user_version"];
     QUERY_PRAGMAS.contains(&name)
         || replicated.contains(&name)
+        || (value.is_some() && name == DEFAULT_FOREIGN_KEYS)
         || (value.is_none() && SETTING_PRAGMAS.contains(&name))
+}
+
+/// Whether the statement `sql` may change how the statements of other clients behave, which only an
+/// admin of the database may do.
+#[must_use]
+pub fn changes_defaults(sql: &str) -> bool {
+    let is_named = |token: Token<'_>| {
+        super::schema_text::name(token)
+            .is_some_and(|it| it.eq_ignore_ascii_case(DEFAULT_FOREIGN_KEYS))
+    };
+    // The engine trims a statement of more kinds of whitespace than SQL has.
+    first_word(sql.trim()).eq_ignore_ascii_case("pragma") && Tokens(sql.trim()).any(is_named)
 }
 
 /// Whether a pragma is read-only regardless of its argument.

@@ -33,7 +33,7 @@ use crate::sqlite::replicate::fts_merge::with_fts_advice;
 use crate::sqlite::replicate::sequences::Sequences;
 use crate::sqlite::replicate::spool::CapturedEffects;
 use crate::sqlite::vacuum::VacuumCommand;
-use quorate_core::sql::lexer::{Token, Tokens};
+use quorate_core::sql::lexer::{Token, Tokens, first_word};
 
 /// The result of a batch.
 pub(crate) struct BatchOutput {
@@ -400,6 +400,10 @@ impl Executor {
         self.capture().take_inserted();
         // Compiling can make a virtual table read its shadow tables, but never changes a row.
         self.set_capture_mode(CaptureMode::All);
+        // Merely compiling `PRAGMA defer_foreign_keys` sets it, also for the rest of the batch.
+        // Test: `compiled_pragma_does_not_reach_the_next_transaction`.
+        flags.defers |=
+            statement.describe || first_word(statement.sql.trim()).eq_ignore_ascii_case("explain");
         if statement.describe {
             return self.statements.describe(&self.conn, &statement.sql, limits);
         }
@@ -582,7 +586,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Turns foreign key enforcement on or off and records that in the effects.
+    /// Changes the database's foreign key setting, and records that in the effects.
     pub(crate) fn capture_foreign_keys(&mut self, on: bool) -> Result<(), ExecError> {
         if self.foreign_keys != on {
             self.set_foreign_keys(on).map_err(|error| self.statements.map_error(&error))?;
@@ -601,6 +605,8 @@ pub(crate) struct TransactionFlags {
     pub(crate) schema: bool,
     /// `PRAGMA defer_foreign_keys` was used.
     pub(crate) defers: bool,
+    /// The value of its latest `PRAGMA foreign_keys`.
+    pub(super) foreign_keys: Option<bool>,
     /// A table was dropped while rows of another referred to it.
     pub(super) dropped_parent: bool,
     /// The transaction is known to have only one statement.
@@ -615,6 +621,7 @@ impl TransactionFlags {
             sequences: self.sequences || other.sequences,
             schema: self.schema || other.schema,
             defers: self.defers || other.defers,
+            foreign_keys: other.foreign_keys.or(self.foreign_keys),
             dropped_parent: self.dropped_parent || other.dropped_parent,
             is_single_statement: false,
         }

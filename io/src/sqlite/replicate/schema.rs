@@ -17,7 +17,7 @@ use crate::sqlite::errors::{ExecError, code_and_message, refusal};
 use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::extensions::vector_index::find_untyped_column;
-use crate::sqlite::execute::pragmas::parse_bool;
+use crate::sqlite::execute::pragmas::{DEFAULT_FOREIGN_KEYS, parse_bool};
 use crate::sqlite::execute::settings::Setting;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
 use crate::sqlite::execute::transaction::TransactionFlags;
@@ -267,6 +267,10 @@ impl Executor {
     ) -> Result<Rows, ExecError> {
         match (name, value) {
             ("foreign_keys", Some(value)) => {
+                self.choose_foreign_keys(parse_bool(value), flags)?;
+                return Ok(Rows::default());
+            }
+            (DEFAULT_FOREIGN_KEYS, Some(value)) => {
                 self.capture_foreign_keys(parse_bool(value))?;
                 return Ok(Rows::default());
             }

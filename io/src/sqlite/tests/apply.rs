@@ -91,9 +91,9 @@ fn triggers_foreign_keys_and_checks_do_not_run_on_followers() {
     ]);
     copies.run(&["INSERT INTO t VALUES(5, 'e')", "INSERT INTO c VALUES(1, 5, 1)"]);
     copies.run(&[
-        "PRAGMA foreign_keys = OFF",
+        "PRAGMA default_foreign_keys = OFF",
         "DELETE FROM t WHERE id = 5",
-        "PRAGMA foreign_keys = ON",
+        "PRAGMA default_foreign_keys = ON",
     ]);
     copies.run(&["UPDATE c SET n = 2"]);
     assert_eq!(query(&copies.follower, "SELECT count(*) FROM w"), [[int(2)]]);

@@ -14,7 +14,7 @@ fn sample() -> Bytes {
         "INSERT INTO t(v, w) VALUES('a', 1.5), (x'00', NULL)",
         "UPDATE t SET w = 'long text'",
         "DELETE FROM t WHERE id = 1",
-        "PRAGMA foreign_keys = OFF",
+        "PRAGMA default_foreign_keys = OFF",
         "CREATE TABLE u(k PRIMARY KEY, s AS (upper(k)) STORED) WITHOUT ROWID",
         "INSERT INTO u VALUES('k'), ('l')",
         "DELETE FROM u WHERE k = 'l'",

@@ -141,10 +141,14 @@ fn sqlite_rollback_ends_the_transaction() {
         ("INSERT INTO t VALUES(11)", "too much"),
     ] {
         copies.begin();
-        copies.step(&["INSERT INTO t VALUES(2)", "PRAGMA foreign_keys = OFF", "DROP TRIGGER g"]);
+        copies.step(&[
+            "INSERT INTO t VALUES(2)",
+            "PRAGMA default_foreign_keys = OFF",
+            "DROP TRIGGER g",
+        ]);
         copies.owner.rollback().unwrap();
         copies.begin();
-        copies.step(&["INSERT INTO t VALUES(2)", "PRAGMA foreign_keys = OFF"]);
+        copies.step(&["INSERT INTO t VALUES(2)", "PRAGMA default_foreign_keys = OFF"]);
         let result = copies.try_step(&["SELECT 1", sql, "INSERT INTO t VALUES(3)"]);
         assert_eq!((result.outcome.error().unwrap().statement, result.lost), (1, true));
         assert_kind(result.outcome.error().unwrap(), Constraint, expected);
@@ -162,12 +166,12 @@ fn foreign_keys_pragma_applies_immediately_and_is_rolled_back() {
         Copies::with(&["CREATE TABLE p(k INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]);
     copies.begin();
     copies.fails("INSERT INTO c VALUES(1)");
-    copies.step(&["PRAGMA foreign_keys = OFF"]);
+    copies.step(&["PRAGMA default_foreign_keys = OFF"]);
     copies.step(&["INSERT INTO c VALUES(1)"]);
     copies.owner.rollback().unwrap();
     copies.begin();
     copies.fails("INSERT INTO c VALUES(1)");
-    copies.step(&["PRAGMA foreign_keys = OFF"]);
+    copies.step(&["PRAGMA default_foreign_keys = OFF"]);
     copies.step(&["INSERT INTO c VALUES(1)"]);
     copies.end().unwrap();
     copies.swap();
@@ -296,7 +300,7 @@ fn nested_savepoints_roll_back_and_release() {
     copies.step(&[
         "INSERT INTO ft VALUES('gone')",
         "CREATE TABLE gone(x)",
-        "PRAGMA foreign_keys = OFF",
+        "PRAGMA default_foreign_keys = OFF",
     ]);
     copies.fails("INSERT INTO t(k) VALUES(1)");
     copies.step(&["ROLLBACK TO SAVEPOINT 'INNER ONE'", "INSERT INTO t(x) VALUES(4)"]);

@@ -63,8 +63,10 @@ fn reader_reports_the_foreign_keys_setting() {
     let request = transaction(&["PRAGMA foreign_keys"]);
     let mut readers = [copies.owner.reader().unwrap(), copies.follower.reader().unwrap()];
     for (change, on) in [("ON", 1), ("OFF", 0), ("ON", 1)] {
-        copies
-            .run(&["CREATE TABLE IF NOT EXISTS t(a)", &format!("PRAGMA foreign_keys = {change}")]);
+        copies.run(&[
+            "CREATE TABLE IF NOT EXISTS t(a)",
+            &format!("PRAGMA default_foreign_keys = {change}"),
+        ]);
         for reader in &mut readers {
             let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
             assert_eq!(outcome.result.unwrap()[0].rows, [[int(on)]], "{change}");
@@ -82,7 +84,7 @@ fn reader_rejects_writes() {
         "CREATE TABLE u(a)",
         "DROP TABLE t",
         "PRAGMA user_version = 3",
-        "PRAGMA foreign_keys = OFF",
+        "PRAGMA default_foreign_keys = OFF",
         "ANALYZE",
         "REINDEX",
         "INSERT INTO t VALUES(1) RETURNING a",

@@ -247,7 +247,7 @@ fn cached_statement_is_recognized_despite_surrounding_whitespace() {
     copies.run(&["INSERT INTO t VALUES(2)"]);
     copies.run(&["CREATE TABLE p(a INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p(a))"]);
     for pragma in ["on", "off", "on\n"] {
-        copies.run(&[&format!("PRAGMA foreign_keys = {pragma}")]);
+        copies.run(&[&format!("PRAGMA default_foreign_keys = {pragma}")]);
     }
     copies.rejects(&["INSERT INTO c VALUES(7)"], Constraint, "FOREIGN KEY");
     copies.finish();
@@ -293,7 +293,7 @@ fn former_owner_applies_with_its_own_schema_changes() {
 fn statements_are_reclassified_when_foreign_keys_are_toggled() {
     let mut copies = Copies::new();
     for sql in [
-        "PRAGMA foreign_keys = OFF",
+        "PRAGMA default_foreign_keys = OFF",
         "CREATE TABLE p(id INTEGER PRIMARY KEY)",
         "CREATE TABLE c(p REFERENCES p ON DELETE CASCADE)",
         "CREATE TABLE l1(id INTEGER PRIMARY KEY AUTOINCREMENT, v)",
@@ -303,7 +303,7 @@ fn statements_are_reclassified_when_foreign_keys_are_toggled() {
         "INSERT INTO p VALUES(1), (2)",
         "INSERT INTO c VALUES(1), (2)",
         "DELETE FROM p WHERE id = (SELECT min(id) FROM p)",
-        "PRAGMA foreign_keys = ON",
+        "PRAGMA default_foreign_keys = ON",
         "DELETE FROM p WHERE id = (SELECT min(id) FROM p)",
     ] {
         copies.run(&[sql]);
@@ -364,7 +364,7 @@ fn drop_table_is_refused_only_if_it_would_change_another_table() {
         copies.rejects(&["DROP TABLE a"], Unsupported, "foreign_keys = OFF");
 
         copies.owner.begin(&copies.limits).unwrap();
-        let remedy = transaction(&["PRAGMA foreign_keys = OFF", "DROP TABLE a"]);
+        let remedy = transaction(&["PRAGMA default_foreign_keys = OFF", "DROP TABLE a"]);
         assert_eq!(copies.owner.step(&remedy).unwrap().outcome.error(), None);
         let effects = copies.owner.finish().unwrap().effects;
         copies.replicate(effects);

@@ -127,7 +127,7 @@ fn rolled_back_batch_does_not_affect_later_ones() {
         "CREATE TABLE u(a)",
         "INSERT INTO u VALUES(1)",
         "INSERT INTO s(v) VALUES(1), (2)",
-        "PRAGMA foreign_keys = OFF",
+        "PRAGMA default_foreign_keys = OFF",
         "CREATE VIRTUAL TABLE ft USING fts5(x)",
         "INSERT INTO ft VALUES('y')",
     ])];
@@ -201,7 +201,7 @@ fn defer_foreign_keys_ends_with_its_transaction() {
 fn negative_count_of_violations_fails_the_transaction_and_not_the_copy() {
     let (mut copies, orphan) = (table(), "INSERT INTO c VALUES(1)");
     copies.run(&["CREATE TABLE c(t REFERENCES t DEFERRABLE INITIALLY DEFERRED)"]);
-    copies.run(&["PRAGMA foreign_keys = OFF", orphan, "PRAGMA foreign_keys = ON"]);
+    copies.run(&["PRAGMA default_foreign_keys = OFF", orphan, "PRAGMA default_foreign_keys = ON"]);
     copies.rejects(&[orphan, "INSERT INTO t VALUES(1, 'a')"], Constraint, "FOREIGN KEY");
     copies.finish();
 }
@@ -213,17 +213,17 @@ fn foreign_keys_default_to_on_and_toggle_on_all_copies() {
     copies.rejects(&["INSERT INTO c VALUES(1)"], Constraint, "FOREIGN KEY");
     copies.run(&[
         "INSERT INTO t VALUES(5, 'e')",
-        "PRAGMA foreign_keys = off",
+        "PRAGMA default_foreign_keys = off",
         "INSERT INTO c VALUES(1)",
     ]);
     copies.run(&["INSERT INTO c VALUES(2)"]);
     copies.swap();
     assert_eq!(copies.run(&["PRAGMA foreign_keys"])[0].rows, [[int(0)]]);
-    copies.run(&["INSERT INTO c VALUES(3)", "PRAGMA foreign_keys = 1"]);
+    copies.run(&["INSERT INTO c VALUES(3)", "PRAGMA default_foreign_keys = 1"]);
     copies.swap();
     copies.rejects(&["INSERT INTO c VALUES(4)"], Constraint, "FOREIGN KEY");
     copies.rejects(
-        &["PRAGMA foreign_keys = OFF", "INSERT INTO c VALUES(4)", "SELECT * FROM no"],
+        &["PRAGMA default_foreign_keys = OFF", "INSERT INTO c VALUES(4)", "SELECT * FROM no"],
         SqlErrorKind::Statement,
         "no such table: no",
     );
@@ -234,7 +234,7 @@ fn foreign_keys_default_to_on_and_toggle_on_all_copies() {
 #[test]
 fn foreign_keys_setting_survives_a_restart() {
     let mut copies = table();
-    copies.run(&["PRAGMA foreign_keys = OFF"]);
+    copies.run(&["PRAGMA default_foreign_keys = OFF"]);
     reopen(&mut copies.owner);
     assert_eq!(copies.run(&["PRAGMA foreign_keys"])[0].rows, [[int(0)]]);
     copies.finish();

@@ -197,7 +197,7 @@ fn changes_beyond_rows_need_the_lock() {
         "UPDATE sqlite_sequence SET seq = 0",
         "PRAGMA optimize",
         "PRAGMA user_version = 7",
-        "PRAGMA foreign_keys = OFF",
+        "PRAGMA default_foreign_keys = OFF",
         "PRAGMA defer_foreign_keys = ON",
     ] {
         txn.run("SELECT a FROM t");
@@ -251,7 +251,7 @@ fn reused_workspace_follows_the_schema_and_the_foreign_key_setting() {
     ]);
     assert_kind(&txn.outcome(&[insert]).unwrap_err(), Constraint, "FOREIGN KEY");
     txn.commit(&mut copies).unwrap();
-    copies.run(&["PRAGMA foreign_keys = OFF"]);
+    copies.run(&["PRAGMA default_foreign_keys = OFF"]);
     for count in 1..3 {
         assert_eq!(txn.run(insert), [[int(1), int(2)]]);
         assert_eq!(txn.run("SELECT count(*) FROM ft('1')"), [[int(count)]]);

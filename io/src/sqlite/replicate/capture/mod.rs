@@ -529,12 +529,12 @@ fn cascading_drop(parent: &str, child: &str) -> CaptureError {
     CaptureError::Table(format!(
         "DROP TABLE {parent} would delete or update rows of table {child} through a foreign key \
          action; the statement made no changes. If a migration is rebuilding the table, run it in \
-         one transaction, which keeps these rows. If the tool cannot do that, turn \
+         one transaction, which keeps these rows. If the tool cannot do that, have an admin turn \
          foreign keys off and drop the copy that Drizzle or Alembic has left behind: quorate sql \
-         DATABASE 'PRAGMA foreign_keys = OFF' 'DROP TABLE IF EXISTS [__new_{parent}]' 'DROP TABLE \
-         IF EXISTS [_alembic_tmp_{parent}]'. Undo any other change that the migration has \
-         committed, and run it again. Then turn foreign keys on: quorate sql DATABASE 'PRAGMA \
-         foreign_keys = ON'. To apply the action instead, first run: DELETE FROM {}",
+         DATABASE 'PRAGMA default_foreign_keys = OFF' 'DROP TABLE IF EXISTS [__new_{parent}]' \
+         'DROP TABLE IF EXISTS [_alembic_tmp_{parent}]'. Undo any other change that the migration \
+         has committed, and run it again. Then turn foreign keys on: quorate sql DATABASE 'PRAGMA \
+         default_foreign_keys = ON'. To apply the action instead, first run: DELETE FROM {}",
         quoted(parent)
     ))
 }
