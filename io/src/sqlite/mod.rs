@@ -130,6 +130,7 @@ pub use files::integrity::check_file_pages;
 pub(crate) use files::open::{checkpoint_all, io_fault};
 pub use files::pinned::PinnedFile;
 pub(crate) use files::pins::{EndedReader, ReadPurpose, WalPin, Yielded};
+pub use files::purge::purge_deleted_rows;
 pub use files::snapshot::{SnapshotProgress, snapshot_to, snapshot_unsynced};
 pub use files::sync::Syncer;
 pub(crate) use files::temp::ensure as ensure_temp_dir;

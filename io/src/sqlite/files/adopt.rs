@@ -70,7 +70,7 @@ impl From<Fault> for AdoptError {
 /// # Errors
 /// [`AdoptError`]. The file may have been modified.
 pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
-    let reserved = check_header(path)?;
+    check_header(path)?;
     // If this fails, opening the engine fails too and reports the reason.
     let _ = memory::install();
     // Any checksums in the file may be stale, so they are ignored.
@@ -99,7 +99,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     conn.execute_batch("COMMIT")?;
     conn.close().map_err(|(_, error)| error)?;
     WalMark::remove(&open::with_suffix(path, "-wal"));
-    convert(path, reserved)?;
+    convert(path)?;
     Ok(sync(path)?)
 }
 
@@ -164,8 +164,7 @@ fn sync(path: &Path) -> Result<(), Fault> {
     File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_fault(path, &error))
 }
 
-/// Returns the number of bytes that each page reserves.
-fn check_header(path: &Path) -> Result<u8, AdoptError> {
+fn check_header(path: &Path) -> Result<(), AdoptError> {
     let mut head = [0; 100];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut head));
     match read {
@@ -179,7 +178,7 @@ fn check_header(path: &Path) -> Result<u8, AdoptError> {
     }
     // Bytes 18 and 19 are the write and read format versions; 2 means WAL.
     match head[18].max(head[19]) {
-        0..=2 => Ok(head[20]),
+        0..=2 => Ok(()),
         version => Err(AdoptError::NewerVersion(format!("SQLite file format {version}"))),
     }
 }

@@ -1,4 +1,4 @@
-//! Gives an external SQLite file the page checksums of a copy.
+//! Gives an external SQLite file the page checksums of a copy, and leaves its unused space behind.
 
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -16,27 +16,26 @@ use crate::sqlite::checksum::{self, RESERVED_BYTES};
 use crate::sqlite::execute::{extensions, schema_text};
 use crate::sqlite::ffi::collation;
 use crate::sqlite::replicate::hash::content_hash;
-use crate::sqlite::vacuum::vacuum_into;
+use crate::sqlite::vacuum::{used_bytes, vacuum_into};
 
-/// Seals the file at `path`, which has Quorate's internal tables and is not open. If its pages have
-/// no room for checksums (`reserved`, from its header), it is first rebuilt with the same content.
-/// The result is not synced.
-pub(super) fn convert(path: &Path, reserved: u8) -> Result<(), AdoptError> {
-    if reserved != RESERVED_BYTES {
-        let rebuilt = with_suffix(path, "-rebuilt");
-        let result = rebuild(path, &rebuilt).and_then(|()| {
-            Ok(std::fs::rename(&rebuilt, path).map_err(|error| io_fault(path, &error))?)
-        });
-        result.inspect_err(|_| _ = std::fs::remove_file(&rebuilt))?;
-    }
-    // Even a former copy needs this: plain SQLite leaves stale checksums in the pages it changes.
+/// Rebuilds and seals the file at `path`, which has Quorate's internal tables and is not open. The
+/// result is not synced.
+///
+/// The rebuild makes room for checksums. A file that has that room needs it too: its free pages and
+/// the unused parts of the others hold deleted rows, and the change feed and sessions of its source.
+/// Test: `adopted_file_holds_nothing_that_was_deleted`.
+pub(super) fn convert(path: &Path) -> Result<(), AdoptError> {
+    let rebuilt = with_suffix(path, "-rebuilt");
+    let result = rebuild(path, &rebuilt).and_then(|()| {
+        Ok(std::fs::rename(&rebuilt, path).map_err(|error| io_fault(path, &error))?)
+    });
+    result.inspect_err(|_| _ = std::fs::remove_file(&rebuilt))?;
     Ok(checksum::seal_file(path)?)
 }
 
 fn rebuild(path: &Path, target: &Path) -> Result<(), AdoptError> {
-    let bytes = path.metadata().map_err(|error| io_fault(path, &error))?.len();
-    check_disk_space(path.parent().unwrap_or(path), bytes)?;
     let source = connect(path)?;
+    check_disk_space(path.parent().unwrap_or(path), used_bytes(&source)?)?;
     add_placeholders(&source)?;
     source.execute_batch("PRAGMA synchronous = OFF")?;
     vacuum_into(&source, uri(target).as_bytes(), AutoVacuum::of(&source)?)?;
@@ -48,7 +47,8 @@ fn rebuild(path: &Path, target: &Path) -> Result<(), AdoptError> {
     Ok(())
 }
 
-fn connect(path: &Path) -> rusqlite::Result<Connection> {
+/// Opens a file that is not a copy, and whose schema is not trusted.
+pub(super) fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let conn = Connection::open(path)?;
     extensions::install(&conn)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;

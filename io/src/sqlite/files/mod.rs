@@ -8,6 +8,7 @@ pub(crate) mod open;
 mod pacer;
 pub(crate) mod pinned;
 pub(crate) mod pins;
+pub(crate) mod purge;
 pub(super) mod read_ahead;
 pub(super) mod reindex;
 pub(crate) mod snapshot;

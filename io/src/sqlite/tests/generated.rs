@@ -214,7 +214,7 @@ impl SqlGenerator {
                 format!("DROP TABLE {table}")
             }
             9 => "ANALYZE".into(),
-            10 => format!("PRAGMA foreign_keys = {}", self.rng.pick(&["ON", "OFF"])),
+            10 => format!("PRAGMA default_foreign_keys = {}", self.rng.pick(&["ON", "OFF"])),
             11 => "PRAGMA defer_foreign_keys = ON".into(),
             12 => format!("PRAGMA user_version = {}", self.rng.below(99)),
             13 => format!("CREATE TABLE IF NOT EXISTS {table}(other)"),
@@ -282,7 +282,7 @@ impl SqlGenerator {
         let statements = (0..=self.rng.below(4))
             .map(|_| {
                 let sql = match self.rng.below(60) {
-                    0 => format!("PRAGMA foreign_keys = {}", self.rng.below(2)),
+                    0 => format!("PRAGMA default_foreign_keys = {}", self.rng.below(2)),
                     1..=10 => self.schema(),
                     11..=14 => self.computed_schema(),
                     _ => self.write(),

@@ -19,6 +19,7 @@ mod fts4;
 mod functions;
 mod generated;
 mod interactive;
+mod isolation;
 mod journals;
 mod large;
 mod lexer;

@@ -20,7 +20,7 @@ use rusqlite::{Connection, ffi};
 use tracing::{info, warn};
 
 pub(crate) use self::command::VacuumCommand;
-pub(crate) use self::rebuild::vacuum_into;
+pub(crate) use self::rebuild::{used_bytes, vacuum_into};
 use super::SqliteEngine;
 use super::auto_vacuum::AutoVacuum;
 use super::checksum::damage::DamageWatch;

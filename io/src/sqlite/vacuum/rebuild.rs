@@ -115,11 +115,8 @@ fn write_scratch(
     limits: &Limits,
 ) -> Result<(Connection, Connection), Fault> {
     let copy = limits.connect(path, ConnectionRole::Applier)?;
-    let used = "SELECT (page_count - freelist_count) * page_size
-                FROM pragma_page_count, pragma_freelist_count, pragma_page_size";
-    let used: i64 = copy.query_row(used, [], |row| row.get(0)).map_err(fault)?;
     // The content is written twice: to the scratch file and to the WAL.
-    check_disk_space(&limits.dir, 2 * used.unsigned_abs())?;
+    check_disk_space(&limits.dir, 2 * used_bytes(&copy).map_err(fault)?)?;
     let scratch = scratch_path(path);
     vacuum_into(&copy, scratch.as_os_str().as_bytes(), mode).map_err(fault)?;
     let scratch = limits.connect(&scratch, ConnectionRole::Reader)?;
@@ -127,6 +124,13 @@ fn write_scratch(
         return Err(Fault::Io("the rebuilt file differs from the original".into()));
     }
     Ok((scratch, copy))
+}
+
+/// The size of the pages that are not free.
+pub(crate) fn used_bytes(conn: &Connection) -> rusqlite::Result<u64> {
+    let used = "SELECT (page_count - freelist_count) * page_size
+                FROM pragma_page_count, pragma_freelist_count, pragma_page_size";
+    conn.query_row(used, [], |row| row.get(0)).map(i64::unsigned_abs)
 }
 
 /// Writes the content of `conn` to a new file with the path or URI `scratch`.
