@@ -40,6 +40,34 @@ impl SqlSummary {
     }
 }
 
+/// Keywords that only a name can follow.
+const BEFORE_NAMES: [&str; 9] =
+    ["as", "from", "index", "into", "join", "references", "set", "table", "update"];
+
+/// The last two tokens of a statement. SQLite takes text in double quotes for a string if it names
+/// no column, so such text is kept only where the grammar allows no string.
+#[derive(Default)]
+struct Place<'s>([Option<Token<'s>>; 2]);
+
+impl<'s> Place<'s> {
+    fn advance(&mut self, token: Token<'s>) {
+        if token != Token::Space {
+            self.0 = [self.0[1], Some(token)];
+        }
+    }
+
+    fn takes_name(&self) -> bool {
+        match self.0 {
+            // `IS DISTINCT FROM` is an operator.
+            [Some(first), _] if first.is("distinct") => false,
+            [_, Some(last)] => {
+                last == Token::Other('.') || BEFORE_NAMES.iter().any(|word| last.is(word))
+            }
+            _ => false,
+        }
+    }
+}
+
 /// Joins statements, replaces their literals with `?` and removes their comments.
 fn redact(statements: &[String]) -> String {
     let mut text = String::with_capacity(statements.iter().map(String::len).sum());
@@ -47,13 +75,20 @@ fn redact(statements: &[String]) -> String {
         if !text.is_empty() {
             text.push_str("; ");
         }
-        for token in Tokens(statement.trim()) {
+        let (mut tokens, mut place) = (Tokens(statement.trim()), Place::default());
+        while let Some(token) = tokens.next() {
+            let is_name = place.takes_name();
+            place.advance(token);
+            let qualifies = || tokens.clone().next_significant() == Some(Token::Other('.'));
             match token {
                 Token::Space if text.ends_with(' ') => {}
                 Token::Space => text.push(' '),
                 Token::Semicolon => text.push(';'),
                 Token::Other(symbol) => text.push(symbol),
-                Token::Quoted(name) if !name.starts_with('\'') => text.push_str(name),
+                Token::Quoted(name) if name.starts_with(['[', '`']) => text.push_str(name),
+                Token::Quoted(name) if name.starts_with('"') && (is_name || qualifies()) => {
+                    text.push_str(name);
+                }
                 Token::Word(word) if !word.starts_with(|c: char| c.is_ascii_digit()) => {
                     text.push_str(word);
                 }
@@ -69,6 +104,20 @@ fn redact(statements: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_in_double_quotes_is_kept_only_where_it_cannot_be_a_string() {
+        for (sql, expected) in [
+            (r#"INSERT INTO "t" VALUES ("secret", "a""b")"#, r#"INSERT INTO "t" VALUES (?, ?)"#),
+            (
+                r#"SELECT "t"."a" AS "b" FROM "t" WHERE [c] IS DISTINCT FROM "secret""#,
+                r#"SELECT "t"."a" AS "b" FROM "t" WHERE [c] IS DISTINCT FROM ?"#,
+            ),
+            (r#"UPDATE "t" SET "a" = "cut off"#, r#"UPDATE "t" SET "a" = ?"#),
+        ] {
+            assert_eq!(redact(&[sql.to_owned()]), expected);
+        }
+    }
 
     #[test]
     fn literals_and_comments_are_removed_even_from_truncated_text() {
