@@ -32,7 +32,8 @@ pub(crate) fn split(text: &str) -> Vec<Statement<'_>> {
         counted = word;
         // Only a semicolon ends a statement before the end of the text.
         let complete = end < text.len();
-        Statement { text: text[begin..end + usize::from(complete)].trim(), lines_before, complete }
+        let text = text[begin..end + usize::from(complete)].trim_ascii();
+        Statement { text, lines_before, complete }
     };
     statements(text).into_iter().map(locate).collect()
 }
@@ -121,6 +122,12 @@ mod tests {
         assert!(all[2].complete && !all[3].complete);
         assert_eq!(texts("; ;\n-- nothing\n;"), Vec::<&str>::new());
         assert_eq!(texts("SELECT 1; -- behind"), ["SELECT 1;"]);
+    }
+
+    /// To SQLite, other whitespace than that of ASCII is part of a name.
+    #[test]
+    fn split_keeps_a_no_break_space() {
+        assert_eq!(texts("\u{a0}; SELECT 1 AS a\u{a0}"), ["\u{a0};", "SELECT 1 AS a\u{a0}"]);
     }
 
     #[test]
