@@ -146,7 +146,7 @@ fn check_size_limits(node: &Node) {
     let body = json!({ "sql": "SELECT zeroblob(6000000)" });
     assert_rejected(node, "/db/demo/query", &body, 413, "results");
     let many: Vec<Value> = (0..131_073).map(|_| json!({ "sql": "SELECT 1" })).collect();
-    assert_rejected(node, path, &json!({ "statements": many }), 400, "at most 131072 statements");
+    assert_rejected(node, path, &json!({ "statements": many }), 413, "too many values");
 }
 
 /// Invalid or unsatisfiable database configurations.

@@ -81,6 +81,7 @@ mod readme;
 mod recovery;
 mod rejoin;
 mod replication;
+mod request_limits;
 mod restore;
 mod scaling;
 mod scenarios;
