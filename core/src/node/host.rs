@@ -20,6 +20,7 @@ use super::shards::backups::Backups;
 use super::shards::direct_reads::PermitPublisher;
 use super::shards::duties::ShardDuties;
 use super::shards::imports::Imports;
+use super::shards::known_owners::KnownOwners;
 use super::shards::local_reads::LocalReads;
 use super::shards::owner_commands::OwnerCommands;
 use super::shards::pending::PendingLogs;
@@ -61,6 +62,7 @@ pub(super) struct ShardHost {
     pub(super) permits: PermitPublisher,
     local_reads: LocalReads,
     pub(super) local_peers: LocalPeerExchange,
+    pub(super) known_owners: KnownOwners,
     pub(super) duties: ShardDuties,
     pub(super) sql: SqlRouter,
     pub(super) sqlite_versions: SqliteVersions,
@@ -95,6 +97,7 @@ impl ShardHost {
             surveys: Surveys::default(),
             releases: Releases::default(),
             permits: PermitPublisher::default(),
+            known_owners: KnownOwners::default(),
             duties: ShardDuties::default(),
             sql: SqlRouter::default(),
             sqlite_versions: SqliteVersions::default(),
@@ -319,6 +322,8 @@ impl ShardHost {
             }
             Notice::FitnessChanged => self.refresh_all_policies(cluster),
             Notice::ConfigChanged { before, was_relayed } => {
+                self.known_owners
+                    .on_config_changed(&mut self.common.context(cluster), before.as_deref());
                 // The shards follow a relayed configuration if there is one, and not `before`.
                 self.reconcile_shards(cluster, if was_relayed { None } else { before.as_deref() });
                 if let Some(before) = &before {

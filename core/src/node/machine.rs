@@ -114,8 +114,7 @@ impl Node {
     #[must_use]
     pub fn layout(&self) -> Option<Layout> {
         let config = self.configuration()?;
-        let owners = self.host.common.shards.owners();
-        let layout = crate::layout::from_config(config, |log| owners.get(&log).copied());
+        let layout = crate::layout::from_config(config, |log| self.host.known_owners.get(log));
         Some(Layout { is_sender_impaired: self.cluster.should_be_avoided(), ..layout })
     }
 

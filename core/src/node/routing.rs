@@ -102,7 +102,10 @@ impl ShardHost {
             Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
             Packet::Recovery(message) => self.on_recovery_message(cluster, (link, peer), message),
             Packet::Shards(reports) => {
-                self.sql.on_reports(&mut self.common.context(cluster), link, reports)
+                let logs = Vec::from_iter(reports.iter().map(|(log, _)| *log));
+                let cx = &mut self.common.context(cluster);
+                self.sql.on_reports(cx, link, reports);
+                logs.into_iter().for_each(|log| self.known_owners.refresh(cx, log));
             }
             Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
             Packet::Copy { cluster: theirs, .. }

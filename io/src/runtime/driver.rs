@@ -574,10 +574,8 @@ impl Driver {
                 layout.coordinator = node;
                 layout.term = term;
             }),
-            Event::Owner { log, node, term, .. } => {
-                crate::metrics::OWNER_ELECTIONS.inc();
-                owners.push((log, (node, term)));
-            }
+            Event::Owner { .. } => _ = crate::metrics::OWNER_ELECTIONS.inc(),
+            Event::KnownOwner { log, node, term } => owners.push((log, (node, term))),
             Event::LocalPeers(peers) => layout.publish(|layout| layout.local_peers = peers),
             Event::Copies(copies) => layout.publish(|layout| layout.copies = copies),
             _ => {}

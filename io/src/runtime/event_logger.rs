@@ -92,6 +92,7 @@ impl EventLogger {
                  directory, and see the message with which the peer has stopped"
             ),
             Event::Copies(_)
+            | Event::KnownOwner { .. }
             | Event::LocalPeers(_)
             | Event::Cluster(
                 ClusterEvent::NoQuorum(_)

@@ -42,7 +42,7 @@ pub struct Layout {
     pub coordinator: Option<NodeId>,
     /// The coordinator's Raft term.
     pub term: Term,
-    /// The last known owner and term of each shard in which this node participates.
+    /// The last known owner and term of each shard.
     pub owners: imbl::OrdMap<LogId, (NodeId, Term)>,
     /// The copies that are not complete.
     pub copies: Vec<(LogId, NodeId, CopyReport)>,

@@ -66,7 +66,7 @@ mod tests {
         (
             "world",
             "backups clients console convergence damage deliver engines faults follow_up host \
-             interactive leadership mod operator outputs placement poison process recovery \
+             interactive layouts leadership mod operator outputs placement poison process recovery \
              restores space streams votes wall_clocks",
         ),
         ("world/failover", "faults liveness server"),

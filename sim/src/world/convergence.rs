@@ -231,6 +231,7 @@ impl World {
                     self.lagging_consumers(&health.probes),
                     self.unfinished_operations(&health.probes),
                     self.stalled_clients(),
+                    self.untrue_layouts(),
                     health.entries_in_flight,
                 ];
                 (Ok(Some(health.hash)), pending.concat())

@@ -29,6 +29,7 @@ mod fresh_reads;
 mod host;
 mod interactive;
 mod intruder;
+mod layouts;
 mod leadership;
 mod local_reads;
 mod operator;

@@ -543,8 +543,10 @@ impl World {
                 self.defer(DeferredCheck::ReportedConfig(config));
             }
             other => {
-                if matches!(other, Event::Owner { .. } | Event::Cluster(ClusterEvent::Impaired(_)))
-                {
+                if matches!(
+                    other,
+                    Event::KnownOwner { .. } | Event::Cluster(ClusterEvent::Impaired(_))
+                ) {
                     self.mark_layout_stale(host);
                 }
                 if let Event::Copies(copies) = &other {

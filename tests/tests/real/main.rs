@@ -52,6 +52,7 @@ mod join_rejection;
 mod large_requests;
 mod large_results;
 mod large_transactions;
+mod layout;
 mod library;
 mod lifecycle;
 mod local_failover;

@@ -29,15 +29,6 @@ const UNUSED_TIMEOUTS: u32 = 20;
 /// No request waits for it, and a server may log every attempt that it rejects.
 const REDIAL_FACTOR_MAX: u32 = 32;
 
-/// The servers to which a request calls for direct connections.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Destination {
-    /// The server that would run it.
-    server: Option<NodeId>,
-    /// A server whose layouts name the shard's owner, if those of the current server do not.
-    informant: Option<NodeId>,
-}
-
 /// The direct connections by server, and the backoff of those that have failed.
 #[derive(Debug, Default)]
 pub(super) struct DirectConnections {
@@ -109,19 +100,15 @@ impl Client {
         self.servers.connections.get(&id).is_some_and(|it| it.direct_to.is_some())
     }
 
-    pub(super) fn destination(&self, request: &Request) -> Destination {
+    /// The server to which a request calls for a direct connection, because it would run there.
+    pub(super) fn destination(&self, request: &Request) -> Option<NodeId> {
         if self.config.strategy != Strategy::Owner {
-            return Destination::default();
+            return None;
         }
-        if let Some(holder) = request.op.holder() {
-            return Destination { server: Some(holder), informant: None };
-        }
-        match self.layout.shard(&request.database, request.shard.as_deref()) {
-            Some(shard) if self.belongs_at_owner(&request.op, shard) => {
-                Destination { server: shard.owner, informant: self.informant(shard) }
-            }
-            _ => Destination::default(),
-        }
+        request.op.holder().or_else(|| {
+            let shard = self.layout.shard(&request.database, request.shard.as_deref())?;
+            if self.belongs_at_owner(&request.op, shard) { shard.owner } else { None }
+        })
     }
 
     fn belongs_at_owner(&self, op: &Op, shard: &LayoutShard) -> bool {
@@ -145,31 +132,13 @@ impl Client {
         }
     }
 
-    /// A server's layout names the owner only of the shards that it has a copy of. The owner itself is
-    /// no substitute, because it cannot report that it has failed.
-    ///
-    /// Test: `server_with_a_copy_names_the_owner_if_the_current_one_has_none`.
-    fn informant(&self, shard: &LayoutShard) -> Option<NodeId> {
-        let current = self.servers.current()?.node?;
-        let copies = || shard.copies.iter().map(|(node, _)| *node);
-        if copies().any(|node| node == current) {
-            return None;
-        }
-        let others = copies().filter(|node| Some(*node) != shard.owner);
-        let usable = others.filter(|node| self.direct_address(*node).is_some());
-        usable.min_by_key(|node| !self.direct.open.contains_key(node))
-    }
-
     /// Chooses the connection for a request, other than `avoid` if possible.
     pub(super) fn route(
         &mut self,
-        Destination { server, informant }: Destination,
+        destination: Option<NodeId>,
         avoid: Option<ConnectionId>,
     ) -> Option<ConnectionId> {
-        let direct = server.and_then(|node| self.connect_directly(node));
-        if let Some(informant) = informant {
-            self.connect_directly(informant);
-        }
+        let direct = destination.and_then(|node| self.connect_directly(node));
         match direct.filter(|id| Some(*id) != avoid && self.is_ready(*id)) {
             Some(id) => {
                 self.record_choice(id);

@@ -48,6 +48,15 @@ pub enum Event {
         /// If this node has taken the shard over: from which server, and why.
         takeover: Option<(NodeId, TakeoverReason)>,
     },
+    /// The layout names a new owner or term for a shard, of which this node need not have a copy.
+    KnownOwner {
+        /// The log that identifies the shard.
+        log: LogId,
+        /// The node that was elected.
+        node: NodeId,
+        /// The term in which it leads.
+        term: Term,
+    },
     /// The copies known to be unusable or receiving a snapshot, by log and server. Emitted when the
     /// set changes, and every second while a transfer makes progress.
     Copies(Vec<(LogId, NodeId, CopyReport)>),

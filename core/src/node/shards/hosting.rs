@@ -583,6 +583,7 @@ impl ShardHost {
                     term,
                     takeover,
                 }));
+                self.known_owners.refresh(&mut self.common.context(cluster), log);
             }
             if let Some(servers) = short_of_space {
                 self.space.send_request(&mut self.common.context(cluster), &servers);

@@ -7,6 +7,7 @@ pub(crate) mod direct_reads;
 pub(crate) mod duties;
 mod hosting;
 pub(crate) mod imports;
+pub(super) mod known_owners;
 pub(super) mod local_reads;
 pub(crate) mod owner_commands;
 pub(crate) mod pending;

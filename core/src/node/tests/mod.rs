@@ -38,6 +38,7 @@ mod idle_shards;
 mod import;
 mod integrity;
 mod interactive;
+mod layouts;
 mod leases;
 mod leave;
 mod lifecycle;

@@ -1,6 +1,6 @@
 //! Tests of how requests reach the owner of their shard, and of what happens if they cannot.
 
-use quorate_raft::ids::{ClusterId, ConfigVersion, LogId, NodeId, Term};
+use quorate_raft::ids::{ConfigVersion, LogId, NodeId, Term};
 
 use super::super::*;
 use super::world::*;
@@ -241,22 +241,13 @@ fn client_settles_on_one_server_after_all_have_failed() {
 }
 
 #[test]
-fn server_with_a_copy_names_the_owner_if_the_current_one_has_none() {
+fn server_without_a_copy_is_the_only_source_of_the_owner() {
     let mut world = at_follower(4, |_| {});
-    let shard = &mut world.layout.shards[0];
-    shard.copies.retain(|(node, _)| *node != NodeId(2));
-    // Only a layout of another cluster makes the client forget the owner that it has been told.
-    (shard.owner, shard.term, world.layout.cluster) = (None, Term(0), Some(ClusterId(2)));
-    announce(&mut world, &[2]);
+    world.layout.shards[0].copies.retain(|(node, _)| *node != NodeId(2));
     elect(&mut world, 1);
+    announce(&mut world, &[2]);
     assert_eq!([(); 2].map(|()| server_of(&mut world, READ)), [2, 1]);
-
-    world.set_behavior(1, Behavior::Frozen);
-    let read = world.request(READ, 0, 10_000);
-    elect(&mut world, 4);
-    announce(&mut world, &[3, 4]);
-    assert!(world.succeeded(read));
-    assert_eq!(server_of(&mut world, READ), 4);
+    assert_eq!(world.conns.len(), 2);
 }
 
 #[test]

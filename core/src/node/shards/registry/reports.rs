@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::configuration::Configuration;
-use crate::ids::{Index, LinkId, LogId, NodeId};
+use crate::ids::{Index, LinkId, LogId, NodeId, Term};
 use crate::node::Output;
 use crate::node::context::{View, push_packet};
 use crate::raft::{Membership, Raft};
@@ -64,6 +64,13 @@ impl ShardReports {
         let reached =
             named.filter(|(_, it)| cx.peer(*it).is_reachable || cx.links.relay_to(*it).is_some());
         reached.max().map(|(_, owner)| owner)
+    }
+
+    /// The latest term in which any report names an owner, and that owner. An election remains a fact
+    /// when its reporter falls silent.
+    pub(crate) fn latest_owner(&self, log: LogId) -> Option<(Term, NodeId)> {
+        let tables = self.received.values().chain([&self.own]);
+        tables.filter_map(|reports| reports.get(&log)?.owner).max()
     }
 
     /// The voters in the most recent log that is reported. `None` if no reachable server has any
