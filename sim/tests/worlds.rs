@@ -381,6 +381,33 @@ fn budget_of_the_cluster_shrinks_when_an_operator_removes_a_master() {
 }
 
 #[test]
+fn budget_of_a_shard_shrinks_when_an_operator_stops_a_dynamic_voter() {
+    let is_exceeded = |new_node_strategy, crash_ms| {
+        // The server notices the damage only when it starts again.
+        let script = vec![
+            at(7_000, Action::Request { host: 2, order: OperatorRequest::Stop }),
+            at(7_000, Action::CorruptLog { host: 0, which: 1, back: 1, more: 0, records: true }),
+            at(crash_ms, Action::Crash { hosts: 1, power: false, down: 10_000_000 }),
+        ];
+        let mut plan =
+            Plan { script, excess_ppm: 0, ..Plan::fault_free(1, 4, 9_000).with_database() };
+        plan.defaults.new_node_strategy = new_node_strategy;
+        // The fourth server keeps the quorum of the cluster, but cannot vote in the shard.
+        let settings = &mut plan.databases.as_mut().expect("a database").databases[0].settings;
+        settings.copies = Some(3);
+        settings.roles.insert("n3".to_owned(), Role::Replica);
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "{crash_ms}: {:?}", report.violation);
+        assert_eq!(report.counts["logs-corrupted"], 1);
+        report.budget_exceeded_by.as_deref() == Some("a corrupt log")
+    };
+    // The crash has to fall between the departure of the stopped server and its return.
+    let moments = [7_200, 7_600, 8_500];
+    assert!(moments.into_iter().any(|ms| is_exceeded(Registration::Dynamic, ms)));
+    assert!(!moments.into_iter().any(|ms| is_exceeded(Registration::Static, ms)));
+}
+
+#[test]
 fn cluster_that_has_lost_every_disk_reports_its_former_backup() {
     // Any earlier, the operator would create the database again.
     let wipe = |host| at(14_900, Action::Wipe { host, down: 1_000_000_000 });

@@ -71,6 +71,8 @@ pub(crate) struct Ledger {
     pub salvaged: BTreeSet<(NodeId, LogId)>,
     /// The servers whose own request has removed them, each with its incarnation at that time.
     left: BTreeMap<NodeId, Option<Incarnation>>,
+    /// Each of those removals, with the configuration that preceded it.
+    departures: Vec<(NodeId, Arc<Configuration>)>,
     /// Whether any node has advertised this cluster yet.
     pub announced: bool,
 }
@@ -146,6 +148,7 @@ impl Ledger {
             removals: 0,
             salvaged: BTreeSet::new(),
             left: BTreeMap::new(),
+            departures: Vec::new(),
             announced: false,
         }
     }
@@ -328,12 +331,23 @@ impl Ledger {
             && self.config().is_some_and(|config| !config.servers.contains_key(&directory.node))
     }
 
+    /// Whether a dynamic server that held `log` has been removed after `version`, because an operator
+    /// had stopped it.
+    pub(crate) fn has_departure(&self, log: LogId, version: ConfigVersion) -> bool {
+        self.departures.iter().any(|(node, before)| {
+            let has_copy =
+                before.shard_of(log).is_some_and(|it| it.shard.copies.contains_key(node));
+            before.version >= version && (log == LogId::CONFIGURATION || has_copy)
+        })
+    }
+
     /// Checks and records a removal that no operator has asked for. Reports `last-copy-removed` if no
     /// other server has a complete copy of one of its shards.
     fn record_removal(&mut self, node: NodeId, reason: RemoveReason) -> CheckResult {
         let Some(before) = self.history.last() else { return Ok(()) };
         if reason == RemoveReason::Left {
             self.left.insert(node, before.last_incarnation(node));
+            self.departures.push((node, Arc::clone(before)));
         }
         before.shards().try_for_each(|shard| {
             let copies = &shard.shard.copies;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::configuration::{Configuration, Role, ServerStatus, ShardRef};
 use quorate_core::node::ShardName;
 use quorate_core::raft::{Membership, VoterSet};
-use quorate_core::{Command, LogId, NodeId, Standing};
+use quorate_core::{Command, ConfigVersion, LogId, NodeId, Standing};
 
 use super::follow_up::lift_restriction;
 use super::{Probe, World};
@@ -69,6 +69,8 @@ struct LatentDamage {
     newest_log: LogId,
     /// The number of commands that operators had issued.
     commands: usize,
+    /// The version of the committed configuration.
+    version: ConfigVersion,
 }
 
 impl Allowance {
@@ -103,10 +105,11 @@ impl World {
         self.has_lost_or_damaged |= is_injected;
         if is_injected
             && loss == Loss::Log
-            && let Some(newest_log) = self.config_of(host).map(|config| config.last_log)
+            && let Some((newest_log, version)) =
+                self.config_of(host).map(|it| (it.last_log, it.version))
         {
             let commands = self.issued.len();
-            self.allowance.latent.insert(host, LatentDamage { newest_log, commands });
+            self.allowance.latent.insert(host, LatentDamage { newest_log, commands, version });
         }
         is_injected
     }
@@ -151,7 +154,7 @@ impl World {
     /// Damage to a log takes effect when `host` next starts. Until then no one could know of it. A shard that is
     /// configured with too few copies to survive it may have been placed there since the injection, and a new
     /// shard may have started while too few other servers were up. Likewise, operators may have left the cluster
-    /// with too few masters.
+    /// with too few masters, or a shard with too few voters by stopping a dynamic server.
     pub(super) fn charge_latent_damage(&mut self, host: usize) {
         let latent = self.allowance.latent.remove(&host);
         let Some(directory) = self.hosts[host].dir.map(|dir| self.disks.get(dir)) else { return };
@@ -159,16 +162,23 @@ impl World {
         let fragile = shards.filter(|shard| {
             let log = shard.shard.log;
             let is_new = latent.is_some_and(|it| log > it.newest_log);
+            let has_shrunk = latent.is_some_and(|it| self.has_departure(shard.config, log, it));
             let survives =
                 || self.keeps_quorums(shard.config, log, &|node, log| self.integrity(node, log));
             shard.shard.copies.contains_key(&directory.node)
-                && (shard.wanted_voters() < 3 || is_new && !survives())
+                && (shard.wanted_voters() < 3 || (is_new || has_shrunk) && !survives())
         });
         let is_shrunk = latent.is_some_and(|it| self.has_shrunk_onto_damage(host, it));
         let logs = fragile.map(|shard| shard.shard.log);
         for log in Vec::from_iter(logs.chain(is_shrunk.then_some(LogId::CONFIGURATION))) {
             self.exceed_budget(log, "a corrupt log");
         }
+    }
+
+    /// Whether an operator's stop has taken a dynamic server out of `log` since `damage` was injected.
+    fn has_departure(&self, config: &Configuration, log: LogId, damage: LatentDamage) -> bool {
+        let ledger = self.checks.config_ledger(config.cluster);
+        ledger.is_some_and(|it| it.has_departure(log, damage.version))
     }
 
     /// Whether operators have taken masters away since `damage` was injected, and those that remain are too
@@ -182,7 +192,7 @@ impl World {
             )
         });
         let integrity = |node, log| self.integrity(node, log);
-        was_requested
+        (was_requested || self.has_departure(config, LogId::CONFIGURATION, damage))
             && config.masters().count() < 3
             && !self.keeps_quorums(config, LogId::CONFIGURATION, &integrity)
     }
