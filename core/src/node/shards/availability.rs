@@ -40,9 +40,13 @@ fn voters_or_copies(cx: &Context, log: LogId) -> BTreeSet<NodeId> {
 
 /// Whether the connected servers form a quorum of the shard's log. If no report names the voters, a
 /// link to any server on which the shard is placed counts, because that might be the only voter.
+///
+/// A server with a damaged log is connected but does not vote. Counting it would leave each write to
+/// time out with an unknown outcome. Test: `write_fails_early_if_the_quorum_needs_a_damaged_voter`.
 pub(crate) fn reaches_quorum(cx: &Context, log: LogId) -> bool {
+    let can_vote = |node| cx.peer(node).is_connected && !cx.peer(node).is_damaged;
     match cx.shards.reports.voters(cx, log) {
-        Some(voters) => Quorum::of(voters).is_met(|node| cx.peer(node).is_connected),
+        Some(voters) => Quorum::of(voters).is_met(can_vote),
         None => cx.placed_on(log).into_iter().any(|it| cx.links.usable(it).is_some()),
     }
 }
@@ -61,11 +65,12 @@ pub(crate) fn has_lost_quorum(cx: &Context, log: LogId, since: &mut Option<Time>
     cx.now.since(*since.get_or_insert(cx.now)) >= cx.options.timings.election_max * 2
 }
 
-/// The error for a request that found no server to run it. It names the unreachable voters, or is a
-/// plain timeout if there are none.
+/// The error for a request that found no server to run it. It names the unreachable and
+/// damaged voters, or is a plain timeout if there are none.
 pub(crate) fn unavailability_error(cx: &Context, log: LogId) -> RequestError {
     let voters = voters_or_copies(cx, log);
-    let missing = Vec::from_iter(voters.iter().copied().filter(|it| !cx.peer(*it).is_reachable));
+    let is_missing = |it: &NodeId| !cx.peer(*it).is_reachable || cx.peer(*it).is_damaged;
+    let missing = Vec::from_iter(voters.iter().copied().filter(is_missing));
     if missing.is_empty() {
         return RequestError::TimedOut;
     }

@@ -81,6 +81,25 @@ fn two_damaged_nodes_keep_their_data_and_name_the_intact_one() {
 }
 
 #[test]
+fn write_fails_early_if_the_quorum_needs_a_damaged_voter() {
+    let mut world = with_database(5, &Defaults::default(), &places(&["n1", "n2"]));
+    let log = log(&world, 0, "demo");
+    world.run(SECOND * 3);
+    // The owner is the tie-breaker.
+    let damaged = owner(&world, log);
+    world.kill(damaged);
+    corrupt_log(&mut world, damaged, log, 0);
+    world.start(damaged);
+    world.run(SECOND * 5);
+    for at in [0, 3 - damaged] {
+        let (began, reply) = (world.now, write(&mut world, at, insert(1)));
+        let missing = vec![world.id(damaged)];
+        assert_eq!(reply, Reply::Failed(RequestError::NoQuorum { missing, needed: 2, voters: 2 }));
+        assert!(world.now.since(began) < SECOND * 2);
+    }
+}
+
+#[test]
 fn damaged_node_with_the_only_copy_of_a_shard_stays() {
     let (mut world, log) = with_needed_server();
     corrupt_log(&mut world, 2, log, 5);
