@@ -9,7 +9,7 @@ use super::inspector::Inspector;
 use crate::backup::AuditFailure;
 use crate::configuration::{CopyStatus, ServerStatus, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
-use crate::raft::{Membership, Quorum};
+use crate::raft::{Membership, Quorum, Raft};
 use crate::shard::{Obstacle, Shard};
 use crate::space::SpaceLevel;
 use crate::sql::RequestError;
@@ -322,11 +322,18 @@ impl ShardCheck<'_> {
     /// The unmet write quorum, if this node owns the shard and a write would need a voter that is beyond
     /// the reach of the log. That voter answers, so the owner accepts writes, but they time out until its
     /// full sync has ended. Test: `quorum_that_awaits_a_full_sync_is_reported_as_unmet`.
+    ///
+    /// Such a voter can also elect an owner, whose first entry then waits for it. Test:
+    /// `new_owner_names_the_voter_whose_full_sync_it_awaits`.
     fn stalled_quorum(&self) -> Option<Cause> {
-        let raft = self.local().filter(|local| local.write_rejection().is_none())?.log();
+        let is_new_owner = |raft: &Raft| raft.is_leader() && !raft.is_established_leader();
+        let waits = |local: &&Shard| local.write_rejection().is_none() || is_new_owner(local.log());
+        let raft = self.local().filter(waits)?.log();
         let is_stalled = |node: NodeId| {
+            // The report of a removed server is dropped when the servers change, although it may vote.
+            let is_removed = !self.shard.config.servers.contains_key(&node);
             raft.matched(node).is_some_and(|index| index < raft.snapshot().index)
-                && self.report(node).is_some_and(|it| it.state.awaits_sync())
+                && self.report(node).map_or(is_removed, |it| it.state.awaits_sync())
         };
         let can_store = |node: NodeId| raft.is_active(self.node.now, node) && !is_stalled(node);
         let voters = &raft.membership().incoming.voters;

@@ -297,6 +297,24 @@ fn quorum_that_awaits_a_full_sync_is_reported_as_unmet() {
 }
 
 #[test]
+fn new_owner_names_the_voter_whose_full_sync_it_awaits() {
+    let (mut world, log, [away, owner, third]) = outdated_without_room();
+    world.machines.iter_mut().for_each(|machine| machine.small_disk = Some(SmallDisk::default()));
+    world[away].file_latency = SECOND * 600;
+    world.start(away);
+    world.run(SECOND * 10);
+    world.kill(third);
+    world.restart(owner);
+    world.run(SECOND * 10);
+    let raft = world.shard(owner, log).log();
+    assert!(raft.is_leader() && !raft.is_established_leader());
+    for at in [owner, away] {
+        let names_it = |it: &Condition| matches!(&it.cause, Cause::WriteQuorumUnmet { missing, .. } if missing.contains(&format!("n{away}")));
+        assert!(world.node(at).conditions().iter().any(names_it));
+    }
+}
+
+#[test]
 fn stop_does_not_count_on_a_copy_that_needs_a_full_sync() {
     let (mut world, log, [away, _, third]) = outdated_without_room();
     world[away].file_latency = SECOND * 60;
