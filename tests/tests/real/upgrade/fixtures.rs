@@ -179,7 +179,8 @@ fn directory_of_a_supported_release_opens_whole() {
         }
         assert_eq!(files(&node), before, "a copy was replaced, or an archive changed");
 
-        node.run_ok(&["db", "create", "again", "--from", &lab.path_string("demo.sqlite")]);
+        node.run_ok(&["db", "create", "again"]);
+        node.run_ok(&["restore", "again", &lab.path_string("demo.sqlite"), "--yes"]);
         node.run_ok(&["sql", "again", LAST_WRITE]);
         let dump = |database| node.run_with(&["shell", database], &[], ".dump\n").assert(0, &[]);
         assert_eq!(dump("demo"), dump("again"));
