@@ -153,6 +153,14 @@ pub enum ConfigError {
         /// A description of the valid values.
         expected: String,
     },
+    /// A setting cannot be honoured. Running without it could be less safe than its author expects.
+    #[error("{location}: {}", escape_control(.problem))]
+    Unsupported {
+        /// The location of the setting.
+        location: Location,
+        /// Why it is refused, and what to do instead.
+        problem: String,
+    },
     /// A required element, attribute or key is missing.
     #[error("{location}: missing required {missing}")]
     Missing {
@@ -210,6 +218,11 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
+    /// Creates the error for a setting at `location` that cannot be honoured.
+    pub(crate) fn unsupported(location: Location, problem: impl Into<String>) -> Self {
+        Self::Unsupported { location, problem: problem.into() }
+    }
+
     /// Creates the error for an invalid `value` at `location`.
     pub(crate) fn value(location: Location, value: &str, expected: impl Into<String>) -> Self {
         Self::Value { location, value: truncate_for_display(value), expected: expected.into() }

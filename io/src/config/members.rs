@@ -99,10 +99,8 @@ pub(crate) fn is_host_name(text: &str) -> bool {
 /// auto-increment only the configured port is used.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Members {
-    /// The entries in file order, without duplicates. The required member, if any, comes first.
+    /// The entries in file order, without duplicates.
     pub list: Vec<Member>,
-    /// The `<required-member>`, which is tried first but not enforced.
-    pub required: Option<Member>,
     /// The port settings that the nodes are assumed to share.
     pub port: Port,
     /// The number of ports to try for an entry without a port.

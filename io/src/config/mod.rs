@@ -7,8 +7,9 @@
 //! ```
 //!
 //! Both files are fully validated before the node starts. An error gives the file, line, path,
-//! value and expected form. A setting that is ignored or behaves differently from OrientDB produces
-//! a [`Note`]. The parsers enforce size limits ([`ConfigLimits`]), never read other files and never
+//! value and expected form. A setting that cannot be honoured is an error too. One that concerns
+//! only OrientDB's or Hazelcast's own machinery, or is disabled, produces a [`Note`].
+//! The parsers enforce size limits ([`ConfigLimits`]), never read other files and never
 //! panic. Passwords are stored as [`Secret`]s, which cannot be printed.
 //!
 //! ```
@@ -23,8 +24,8 @@
 //! assert!(notes.is_empty());
 //! let (settings, _) = Settings::new(Some(hazelcast), None)?;
 //! assert_eq!(settings.group, "shop");
-//! assert_eq!(settings.password.expose(), "s3cret");
-//! assert_eq!(format!("{:?}", settings.password), "***");
+//! assert_eq!(format!("{:?}", settings.password), "Some(***)");
+//! assert_eq!(settings.password.unwrap().expose(), "s3cret");
 //! # Ok::<(), quorate_io::config::ConfigError>(())
 //! ```
 

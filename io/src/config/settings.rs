@@ -7,7 +7,7 @@ use quorate_core::configuration::{AutoRemove, Defaults};
 
 use super::database::DatabaseConfig;
 use super::error::{ConfigError, Location};
-use super::hazelcast::{DEFAULT_GROUP, Group, Hazelcast, Multicast, Network, SymmetricEncryption};
+use super::hazelcast::{Group, Hazelcast, Multicast, Network, SymmetricEncryption};
 use super::interfaces::Interfaces;
 use super::members::Members;
 use super::note::{Note, Notes};
@@ -47,8 +47,8 @@ use super::timings;
 pub struct Settings {
     /// The name that, with the password, determines which nodes form a cluster.
     pub group: String,
-    /// The group's password, with which nodes authenticate each other.
-    pub password: Secret,
+    /// The group's password, with which nodes authenticate each other, if the file has one.
+    pub password: Option<Secret>,
     /// Additional key derivation input from `<symmetric-encryption>`, if it is enabled. All fields
     /// except `algorithm` must be equal on every node of a cluster.
     pub encryption: Option<SymmetricEncryption>,
@@ -122,19 +122,6 @@ impl Settings {
             timings,
         };
         Ok((settings, notes.finish()))
-    }
-
-    /// Whether the password is empty or a well-known default. It then provides no authentication,
-    /// and the node warns about it at startup.
-    #[must_use]
-    pub fn password_is_public(&self) -> bool {
-        Self::is_public_password(&self.password)
-    }
-
-    /// The same for any `password`.
-    #[must_use]
-    pub fn is_public_password(password: &Secret) -> bool {
-        ["", DEFAULT_GROUP, "orientdb"].contains(&password.expose())
     }
 }
 

@@ -34,14 +34,23 @@ impl<'a> Variables<'a> {
         Variables { lookup: &|_| None }
     }
 
-    /// Replaces each `${name}`, without expanding the substituted text again. An undefined or
-    /// unterminated reference is left unchanged and produces a warning.
+    /// Replaces each `${name}`, without expanding the substituted text again. An unterminated
+    /// reference is left unchanged with a warning.
+    ///
+    /// # Errors
+    /// The text `is_in_effect`, and has an undefined variable or an encrypted value. Taken literally,
+    /// either would make a password out of text that is no secret.
     pub(crate) fn replace(
         &self,
         text: &str,
         location: &Location,
+        is_in_effect: bool,
         notes: &mut Notes,
     ) -> Result<String, ConfigError> {
+        if is_in_effect && text.contains("$ENC{") {
+            let problem = "encrypted values are not supported; use ${VARIABLE} or --password-file";
+            return Err(ConfigError::unsupported(location.clone(), problem));
+        }
         let mut out = String::with_capacity(text.len());
         let mut rest = text;
         while let Some(start) = rest.find("${") {
@@ -58,12 +67,12 @@ impl<'a> Variables<'a> {
             let name = rest[start + 2..start + length].trim();
             match (self.lookup)(name) {
                 Some(value) => out.push_str(&value),
-                None => {
-                    let short_name: String = name.chars().take(60).collect();
-                    let message = format!("undefined variable ${{{short_name}}} is left unchanged");
-                    notes.warn(location.clone(), message);
-                    out.push_str(&rest[start..=start + length]);
+                None if is_in_effect => {
+                    let problem =
+                        format!("${{{name:.60}}} is undefined; set that environment variable");
+                    return Err(ConfigError::unsupported(location.clone(), problem));
                 }
+                None => out.push_str(&rest[start..=start + length]),
             }
             rest = &rest[start + length + 1..];
             check_length(&out, location)?;

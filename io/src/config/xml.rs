@@ -10,6 +10,7 @@ use quick_xml::{Reader, XmlVersion};
 
 use super::error::{ConfigError, ConfigLimits, Location, escape_control};
 use super::file::LineIndex;
+use super::hazelcast::parse_bool;
 use super::note::Notes;
 use super::variables::Variables;
 
@@ -26,6 +27,14 @@ pub(crate) struct Element {
     pub(crate) children: Vec<Element>,
     /// The element's own text, trimmed and without comments.
     pub(crate) text: String,
+}
+
+impl Element {
+    /// Whether its attribute `enabled` turns it off.
+    pub(crate) fn is_disabled(&self) -> bool {
+        let mut attributes = self.attributes.iter();
+        attributes.any(|(name, value)| name == "enabled" && parse_bool(value) == Some(false))
+    }
 }
 
 /// Parses a document and substitutes variables in text and attribute values.
@@ -163,7 +172,9 @@ impl Builder<'_> {
             let name = self.name(at, attribute.key.local_name().as_ref())?;
             let mut location = self.location(self.lines.line_of(at));
             location.path.push_str(&format!("/@{name}"));
-            let value = self.variables.replace(value.trim(), &location, self.notes)?;
+            let is_in_effect = !self.open.iter().any(Element::is_disabled);
+            let value =
+                self.variables.replace(value.trim(), &location, is_in_effect, self.notes)?;
             parsed.push((name, value));
         }
         Ok(parsed)
@@ -219,7 +230,9 @@ impl Builder<'_> {
             location.path.push('/');
         }
         location.path.push_str(&element.name);
-        element.text = self.variables.replace(element.text.trim(), &location, self.notes)?;
+        let is_in_effect = !self.open.iter().chain([&element]).any(Element::is_disabled);
+        element.text =
+            self.variables.replace(element.text.trim(), &location, is_in_effect, self.notes)?;
         match self.open.last_mut() {
             Some(parent) => parent.children.push(element),
             None => self.root = Some(element),

@@ -72,7 +72,7 @@ impl SettingsJson {
     /// The rules in which these settings replace those of `base`.
     ///
     /// # Errors
-    /// Names a value that is invalid, or that a file would have ignored with a warning.
+    /// Names a value that is invalid, or that a file would have adapted with a warning.
     pub(crate) fn applied_to(&self, base: &DatabaseRules) -> Result<DatabaseRules, String> {
         let Self(mut merged) = Self::of(base);
         if let Some(key) = self.0.keys().find(|key| !merged.contains_key(*key)) {

@@ -271,10 +271,8 @@ fn ignored_parts_of_a_request_are_reported() {
     let nodes = with_database(&lab, 1);
     let (node, backup) = (&nodes[0], lab.path_string("backup.sqlite"));
     node.run_ok(&["backup", "demo", &backup]);
-    let config = r#"{"writeQuorom": "all", "newNodeStrategy": "dynamic",
-        "dataCenters": {"rome": {"writeQuorum": "all", "servers": ["n1"]}}}"#;
-    let file = lab.file("config.json", config);
-    let warnings = ["writeQuorom: ignored", "commits by majority", "newNodeStrategy is ignored"];
+    let file = lab.file("config.json", r#"{"newNodeStrategy": "dynamic"}"#);
+    let warnings = ["newNodeStrategy is ignored"];
     for source in [&["empty"][..], &["import", "--from", &backup], &["clone", "--from-db", "demo"]]
     {
         let create = [&["db", "create", "--db-config", &file], source].concat();

@@ -18,11 +18,13 @@ const QUORUM: &str = "a number from 1 to 64, \"majority\" or \"all\"";
 const SERVER: &str = "a server name (1 to 64 letters, digits, - or _)";
 const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
-const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
+const OBSOLETE_KEYS: [&str; 3] =
+    ["hotAlignment", "failureAvailableNodesLessQuorum", "offlineMsgQueueSize"];
+const SHARD_KEYS: [&str; 5] = ["servers", "owner", "writeQuorum", "readQuorum", "readYourWrites"];
 #[rustfmt::skip]
-const KEYS: [&str; 24] = [
+const KEYS: [&str; 23] = [
     "autoDeploy", "executionMode", "readQuorum", "writeQuorum", "readYourWrites", "newNodeStrategy",
-    "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers", "owner",
+    "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers",
     "concurrentTransactions", "maxSize", "statementTimeout", "changeFeed", "copies", "zone",
     "autoSync", "waitForWriteQuorum", "commitInZone", "roles", "zones", "shards",
 ];
@@ -78,10 +80,7 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
                 let value = value.ok_or_else(|| field.invalid_value(AUTO_REMOVE_SYNTAX))?;
                 config.auto_remove = Some(Located { value, location: field.location() });
             }
-            "hotAlignment" | "failureAvailableNodesLessQuorum" => {
-                notes.info(field.location(), OBSOLETE_NOTE)
-            }
-            _ => note_unknown_key(name, &field, notes),
+            _ => other_key(name, &field, &KEYS, notes)?,
         }
     }
     Ok(config)
@@ -146,14 +145,23 @@ impl<'a> Field<'a> {
     }
 }
 
-fn note_unknown_key(name: &str, field: &Field<'_>, notes: &mut Notes) {
-    match KEYS.iter().find(|key| **key != name && key.eq_ignore_ascii_case(name)) {
-        Some(key) => {
-            let message = format!("ignored: keys are case-sensitive; did you mean {key:?}?");
-            notes.warn(field.location(), message);
-        }
-        None => notes.warn(field.location(), "ignored: unknown key"),
+/// Handles a key that is not among the `known` ones. Ignoring a misspelled key would leave the
+/// default in effect, which is often weaker.
+fn other_key(name: &str, field: &Field<'_>, known: &[&str], notes: &mut Notes) -> Result<()> {
+    if OBSOLETE_KEYS.contains(&name) {
+        notes.info(field.location(), "ignored: this setting was removed in OrientDB 2.2");
+        return Ok(());
     }
+    // OrientDB adds these to every document that it saves.
+    if matches!(name, "@type" | "@version") {
+        return Ok(());
+    }
+    let letters = name.replace(['_', '-'], "");
+    let problem = match known.iter().find(|key| key.eq_ignore_ascii_case(&letters)) {
+        Some(key) => format!("unknown key; did you mean {key:?}?"),
+        None => format!("unknown key; expected one of {}", known.join(", ")),
+    };
+    Err(ConfigError::unsupported(field.location(), problem))
 }
 
 fn change_feed(field: &Field<'_>) -> Result<Option<FeedSettings>> {
@@ -269,18 +277,12 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
     let mut centers = BTreeMap::new();
     let mut first_lines: BTreeMap<String, u32> = BTreeMap::new();
     for (name, center) in field.fields()? {
-        let mut parsed = DataCenter { write_quorum: QuorumRule::Majority, servers: Vec::new() };
+        let mut parsed = DataCenter { servers: Vec::new() };
         for (key, value) in center.fields()? {
             match key {
+                "writeQuorum" if value.keyword().as_deref() == Some("majority") => {}
                 "writeQuorum" => {
-                    parsed.write_quorum = quorum(&value, notes)?;
-                    if parsed.write_quorum == QuorumRule::LocalDataCenter {
-                        let expected = "a number from 1 to 64, \"majority\" or \"all\"";
-                        return Err(value.invalid_value(expected));
-                    }
-                    if parsed.write_quorum != QuorumRule::Majority {
-                        notes.warn(value.location(), "ignored: a data center commits by majority");
-                    }
+                    return Err(value.invalid_value("\"majority\", by which a data center commits"));
                 }
                 "servers" => {
                     for item in value.items()? {
@@ -294,7 +296,7 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
                         parsed.servers.push(server);
                     }
                 }
-                _ => note_unknown_key(key, &value, notes),
+                _ => other_key(key, &value, &["writeQuorum", "servers"], notes)?,
             }
         }
         if parsed.servers.is_empty() {
@@ -311,7 +313,8 @@ fn shards(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String, Shard
         let rules = rules(&shard, notes)?;
         let is_reserved = IGNORED_SHARD_NAMES.iter().any(|it| it.eq_ignore_ascii_case(name));
         if is_reserved && (rules != ShardRules::default() || field.path != "clusters") {
-            notes.warn(shard.location(), "ignored: this name is reserved, and no shard is created");
+            let problem = "this name is reserved; give the shard another";
+            return Err(ConfigError::unsupported(shard.location(), problem));
         }
         Ok((name.into(), rules))
     };
@@ -335,10 +338,7 @@ fn rules(shard: &Field<'_>, notes: &mut Notes) -> Result<ShardRules> {
             },
             "readQuorum" => rules.read_quorum = Some(quorum(&value, notes)?),
             "readYourWrites" => rules.read_your_writes = Some(value.bool()?),
-            "hotAlignment" | "failureAvailableNodesLessQuorum" => {
-                notes.info(value.location(), OBSOLETE_NOTE)
-            }
-            _ => note_unknown_key(key, &value, notes),
+            _ => other_key(key, &value, &SHARD_KEYS, notes)?,
         }
     }
     Ok(rules)

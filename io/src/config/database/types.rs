@@ -9,7 +9,7 @@ use crate::config::hazelcast::Located;
 /// A parsed database configuration file. Defaults are given in parentheses.
 ///
 /// The file's `clusters` are Quorate's shards. Keys are case-sensitive; keyword values are not.
-/// Unknown keys are ignored with a [`Note`](crate::config::Note).
+/// An unknown key is an error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseConfig {
     /// `autoSync` or `autoDeploy` (true): whether a joining node downloads the databases automatically.
@@ -70,8 +70,6 @@ pub enum QuorumRule {
 /// An entry of `dataCenters`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DataCenter {
-    /// `writeQuorum` (majority), as given for this data center.
-    pub write_quorum: QuorumRule,
     /// `servers`: the names of the servers in this data center.
     pub servers: Vec<String>,
 }

@@ -1,6 +1,6 @@
 //! Reads the values and attributes of elements, for the parsers of all sections.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::config::error::{ConfigError, Result};
@@ -10,33 +10,65 @@ use crate::config::pattern::{AddressPattern, PATTERN_SYNTAX};
 use crate::config::ports::parse_port;
 use crate::config::xml::XmlNode;
 
-/// Adds a note that the element is ignored.
-pub(super) fn note_ignored(node: &XmlNode<'_>, notes: &mut Notes) {
-    let message = match node.name() {
-        "ssl" => "ignored: traffic between nodes is always encrypted",
-        _ => "ignored: not used by Quorate",
+/// Handles an element that Quorate does not read. It may be misspelled, or restrict who can connect,
+/// so it is an error unless it is disabled or empty.
+pub(super) fn refuse_unless_inert(node: &XmlNode<'_>, notes: &mut Notes) -> Result<()> {
+    let element = node.element;
+    if element.is_disabled() || element.attributes.is_empty() && !has_content(node) {
+        notes.info(node.location(), "ignored: not enabled");
+        return Ok(());
+    }
+    let advice = match node.name() {
+        "advanced-network" => "move its port, <interfaces> and <join> to <network>",
+        "import" => "copy the imported settings into this file",
+        "config-replacers" => "remove it, and use ${VARIABLE} or --password-file",
+        "ssl" | "security" | "socket-interceptor" => {
+            "remove it; the cluster password authenticates nodes and encrypts their traffic"
+        }
+        "required-member" => "list it as a <member>, and start every node with --expect",
+        "lite-member" => "remove it, and use --role replica",
+        "partition-group" => "remove it, and use --zone",
+        _ => "correct its name or its place, or remove it",
     };
-    notes.info(node.location(), message);
+    Err(ConfigError::unsupported(node.location(), format!("unsupported element; {advice}")))
 }
 
-/// Adds a note for each attribute of `node` that is not in `known`.
-pub(super) fn note_unknown_attributes(node: &XmlNode<'_>, known: &[&str], notes: &mut Notes) {
-    for (name, _) in &node.element.attributes {
-        if !known.contains(&name.as_str()) {
-            notes.info(node.attribute_location(name), "ignored: not used by Quorate");
-        }
+fn has_content(node: &XmlNode<'_>) -> bool {
+    !node.element.children.is_empty() || !node.text().is_empty()
+}
+
+/// Refuses an attribute of `node` that is not in `known`.
+pub(super) fn check_attributes(node: &XmlNode<'_>, known: &[&str]) -> Result<()> {
+    match node.element.attributes.iter().find(|(name, _)| !known.contains(&name.as_str())) {
+        Some((name, _)) => Err(ConfigError::unsupported(
+            node.attribute_location(name),
+            "unsupported attribute; correct its name, or remove it",
+        )),
+        None => Ok(()),
     }
 }
 
-/// Warns if an element of this name was already seen. As in Hazelcast, the last one wins.
-pub(super) fn warn_if_repeated(node: &XmlNode<'_>, seen: &mut BTreeSet<String>, notes: &mut Notes) {
-    if !seen.insert(node.name().to_owned()) {
-        notes.warn(node.location(), "duplicate setting; this one overrides the earlier one");
+/// Refuses a second element of this name, which would replace the first. `seen` has the line of each.
+pub(super) fn check_unique(node: &XmlNode<'_>, seen: &mut BTreeMap<String, u32>) -> Result<()> {
+    match seen.insert(node.name().to_owned(), node.element.line) {
+        Some(first) => Err(ConfigError::Duplicate { location: node.location(), first }),
+        None => Ok(()),
+    }
+}
+
+/// Whether a block is enabled. One with settings has to say so, or they would be ignored unasked.
+pub(super) fn is_enabled(node: &XmlNode<'_>) -> Result<bool> {
+    match bool_attribute(node, "enabled")? {
+        None if has_content(node) => Err(ConfigError::Missing {
+            location: node.location(),
+            missing: "attribute \"enabled\"",
+        }),
+        enabled => Ok(enabled.unwrap_or(false)),
     }
 }
 
 /// Parses a boolean: Hazelcast's three words for true, or their opposites.
-pub(super) fn parse_bool(text: &str) -> Option<bool> {
+pub(in crate::config) fn parse_bool(text: &str) -> Option<bool> {
     let is = |words: &[&str]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
     if is(&["true", "yes", "on"]) {
         Some(true)
@@ -98,7 +130,7 @@ pub(super) fn patterns(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Patterns
     let mut patterns = Patterns::default();
     for child in node.children() {
         if child.name() != "interface" {
-            note_ignored(&child, notes);
+            refuse_unless_inert(&child, notes)?;
             continue;
         }
         let pattern = AddressPattern::parse(child.text());
@@ -121,6 +153,10 @@ pub(super) fn lenient_if_disabled<T>(
                 location,
                 format!("invalid value {value:?} in a disabled block; expected {expected}"),
             );
+            Ok(None)
+        }
+        Err(ConfigError::Unsupported { location, .. }) if !enabled => {
+            notes.info(location, "ignored: not enabled");
             Ok(None)
         }
         Err(error) => Err(error),

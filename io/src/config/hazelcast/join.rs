@@ -1,6 +1,6 @@
 //! Parses `<join>`, which configures how a node discovers its peers.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use super::super::note::Notes;
 use super::super::provider::{ProviderConfig, ProviderOptions};
 use super::super::xml::XmlNode;
 use super::elements::{
-    attribute_number, bool_attribute, lenient_if_disabled, note_ignored, note_unknown_attributes,
-    patterns, port, text_number, warn_if_repeated,
+    attribute_number, bool_attribute, check_attributes, check_unique, is_enabled,
+    lenient_if_disabled, patterns, port, refuse_unless_inert, text_number,
 };
 use super::types::{Hazelcast, Join, Multicast, TcpIp};
 use crate::config::error::Result;
@@ -29,32 +29,35 @@ pub(super) struct JoinParser {
     join: Join,
     /// The name of the enabled discovery element.
     enabled: Option<String>,
-    /// Whether there is a `<multicast>` element, enabled or not.
-    has_multicast: bool,
+    /// The line of `<multicast>`, `<tcp-ip>` and `<auto-detection>`, enabled or not.
+    seen: BTreeMap<String, u32>,
     /// Whether `<auto-detection>` is enabled; `None` without that element.
     auto_detection: Option<bool>,
 }
 
 impl JoinParser {
     pub(super) fn read(&mut self, node: &XmlNode<'_>, notes: &mut Notes) -> Result<()> {
-        note_unknown_attributes(node, &[], notes);
+        check_attributes(node, &[])?;
         for child in node.children() {
             match child.name() {
                 "multicast" => {
-                    self.has_multicast = true;
+                    check_unique(&child, &mut self.seen)?;
                     self.join.multicast = multicast(&child, notes)?;
                     self.check_single_method(&child, self.join.multicast.enabled)?;
                 }
                 "tcp-ip" => {
+                    check_unique(&child, &mut self.seen)?;
                     self.join.tcp_ip = tcp_ip(&child, notes)?;
                     self.check_single_method(&child, self.join.tcp_ip.enabled)?;
                 }
                 "auto-detection" => {
-                    self.auto_detection = Some(bool_attribute(&child, "enabled")?.unwrap_or(false))
+                    check_unique(&child, &mut self.seen)?;
+                    check_attributes(&child, &["enabled"])?;
+                    self.auto_detection = Some(is_enabled(&child)?);
                 }
                 "discovery-strategies" => self.strategies(&child, notes)?,
                 name if CLOUD_ELEMENTS.contains(&name) => self.provider(&child, name, notes)?,
-                _ => note_ignored(&child, notes),
+                _ => refuse_unless_inert(&child, notes)?,
             }
         }
         Ok(())
@@ -63,7 +66,7 @@ impl JoinParser {
     fn strategies(&mut self, node: &XmlNode<'_>, notes: &mut Notes) -> Result<()> {
         for child in node.children() {
             if child.name() != "discovery-strategy" {
-                note_ignored(&child, notes);
+                refuse_unless_inert(&child, notes)?;
                 continue;
             }
             let class = child.attribute("class").unwrap_or_default();
@@ -75,7 +78,7 @@ impl JoinParser {
     /// Reads a cloud element or a `<discovery-strategy>`. `kind` is the element or class name.
     fn provider(&mut self, node: &XmlNode<'_>, kind: &str, notes: &mut Notes) -> Result<()> {
         const TIMEOUT_ATTRIBUTE: &str = "connection-timeout-seconds";
-        if bool_attribute(node, "enabled")? != Some(true) {
+        if !is_enabled(node)? {
             notes.info(node.location(), "ignored: not enabled");
             return Ok(());
         }
@@ -88,7 +91,7 @@ impl JoinParser {
                 return Err(ConfigError::UnsupportedJoinMethod { location, instead: SUPPORTED });
             }
         };
-        note_unknown_attributes(node, &["enabled", "class", TIMEOUT_ATTRIBUTE], notes);
+        check_attributes(node, &["enabled", "class", TIMEOUT_ATTRIBUTE])?;
         let mut options = ProviderOptions::default();
         if let Some(timeout) = node.attribute(TIMEOUT_ATTRIBUTE) {
             options.insert(TIMEOUT_ATTRIBUTE, timeout);
@@ -104,10 +107,13 @@ impl JoinParser {
         }
         let invalid = |reason| ConfigError::Provider { location: node.location(), reason };
         self.join.providers.push(parse_options(&mut options).map_err(invalid)?);
-        for (key, child) in settings.iter().filter(|(key, _)| options.contains(key)) {
-            notes.warn(child.location(), format!("ignored: {key} is not a supported setting"));
+        match settings.iter().find(|(key, _)| options.contains(key)) {
+            Some((key, child)) => {
+                let problem = format!("{key:.80} is not a supported setting; correct or remove it");
+                Err(ConfigError::unsupported(child.location(), problem))
+            }
+            None => Ok(()),
         }
-        Ok(())
     }
 
     fn check_single_method(&mut self, node: &XmlNode<'_>, enabled: bool) -> Result<()> {
@@ -130,11 +136,12 @@ impl JoinParser {
         if self.enabled.is_some() {
             return self.join;
         }
-        if !self.has_multicast {
+        let has_multicast = self.seen.contains_key("multicast");
+        if !has_multicast {
             self.join.multicast = Multicast::orientdb();
         }
         self.join.auto_detect = self.auto_detection == Some(true);
-        self.join.multicast.enabled = self.auto_detection.unwrap_or(!self.has_multicast);
+        self.join.multicast.enabled = self.auto_detection.unwrap_or(!has_multicast);
         if !self.join.multicast.enabled {
             notes.warn(network.location(), "no discovery method is enabled in <join>");
         }
@@ -147,8 +154,8 @@ fn seconds(number: u32) -> Duration {
 }
 
 fn multicast(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
-    note_unknown_attributes(node, &["enabled", "loopbackmodeenabled"], notes);
-    let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
+    check_attributes(node, &["enabled", "loopbackmodeenabled"])?;
+    let enabled = is_enabled(node)?;
     let loopback = bool_attribute(node, "loopbackmodeenabled")?.unwrap_or(false);
     let parsed = lenient_if_disabled(enabled, multicast_content(node, notes), notes)?;
     Ok(Multicast { enabled, loopback, ..parsed.unwrap_or_default() })
@@ -156,9 +163,9 @@ fn multicast(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
 
 fn multicast_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
     let mut multicast = Multicast::default();
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     for child in node.children() {
-        warn_if_repeated(&child, &mut seen, notes);
+        check_unique(&child, &mut seen)?;
         match child.name() {
             "multicast-group" => {
                 let group = child.text().parse::<Ipv4Addr>().ok().filter(Ipv4Addr::is_multicast);
@@ -176,26 +183,19 @@ fn multicast_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast>
                 multicast.timeout = Some(seconds(limit));
             }
             "trusted-interfaces" => multicast.trusted = patterns(&child, notes)?,
-            _ => note_ignored(&child, notes),
+            _ => refuse_unless_inert(&child, notes)?,
         }
     }
     Ok(multicast)
 }
 
 fn tcp_ip(node: &XmlNode<'_>, notes: &mut Notes) -> Result<TcpIp> {
-    note_unknown_attributes(node, &["enabled", "connection-timeout-seconds"], notes);
-    let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
+    check_attributes(node, &["enabled", "connection-timeout-seconds"])?;
+    let enabled = is_enabled(node)?;
     let parsed = lenient_if_disabled(enabled, tcp_ip_content(node, notes), notes)?;
     let tcp_ip = TcpIp { enabled, ..parsed.unwrap_or_default() };
-    if enabled && tcp_ip.members.is_empty() && tcp_ip.required_member.is_none() {
+    if enabled && tcp_ip.members.is_empty() {
         return Err(ConfigError::Missing { location: node.location(), missing: "<member>" });
-    }
-    if enabled && tcp_ip.required_member.is_some() {
-        notes.warn(
-            node.location(),
-            "<required-member> is tried first but not enforced; to keep a small group of nodes \
-             from operating on its own, start every node with --expect",
-        );
     }
     Ok(tcp_ip)
 }
@@ -214,19 +214,11 @@ fn tcp_ip_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<TcpIp> {
                 for entry in child.children() {
                     match entry.name() {
                         "member" => add_members(&entry, &mut tcp_ip.members)?,
-                        _ => note_ignored(&entry, notes),
+                        _ => refuse_unless_inert(&entry, notes)?,
                     }
                 }
             }
-            "required-member" if child.text().is_empty() => {}
-            "required-member" => {
-                let member = member(&child, child.text())?;
-                if matches!(&member, Member::Addresses { pattern, .. } if pattern.count() != 1) {
-                    return Err(child.invalid_value("a single host or host:port"));
-                }
-                tcp_ip.required_member = Some(member);
-            }
-            _ => note_ignored(&child, notes),
+            _ => refuse_unless_inert(&child, notes)?,
         }
     }
     Ok(tcp_ip)

@@ -13,6 +13,7 @@ use super::file;
 use super::note::{Note, Notes};
 use super::variables::Variables;
 
+pub(super) use elements::parse_bool;
 pub(super) use properties::{AUTO_REMOVE_SYNTAX, auto_remove_from_ms};
 pub use properties::{Located, Properties};
 pub use types::{

@@ -1,10 +1,10 @@
 //! Converts the XML tree to a [`Hazelcast`]. `<join>` and `<properties>` have their own modules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::elements::{
-    BOOLEAN, attribute_number, bool_attribute, lenient_if_disabled, note_ignored,
-    note_unknown_attributes, parse_bool, patterns, port, text_number, warn_if_repeated,
+    BOOLEAN, attribute_number, bool_attribute, check_attributes, check_unique, is_enabled,
+    lenient_if_disabled, parse_bool, patterns, port, refuse_unless_inert, text_number,
 };
 use super::types::{Group, Hazelcast, Network, SymmetricEncryption};
 use super::{join, properties};
@@ -23,30 +23,38 @@ const UNIQUE_ELEMENTS: [&str; 17] = [
     "member-attributes", "native-memory", "lite-member", "hot-restart-persistence",
     "user-code-deployment",
 ];
+/// Children of `<hazelcast>` that configure only Hazelcast's own data structures and tools.
+#[rustfmt::skip]
+const IRRELEVANT_ELEMENTS: [&str; 39] = [
+    "atomic-long", "atomic-reference", "cache", "cardinality-estimator", "count-down-latch",
+    "cp-subsystem", "crdt-replication", "durable-executor-service", "event-journal",
+    "executor-service", "flake-id-generator", "instance-name", "instance-tracking", "jet",
+    "jobtracker", "license-key", "list", "listeners", "lock", "management-center", "map",
+    "member-attributes", "merkle-tree", "metrics", "multimap", "native-memory", "pn-counter",
+    "queue", "reliable-topic", "replicatedmap", "ringbuffer", "scheduled-executor-service",
+    "semaphore", "serialization", "services", "set", "sql", "topic", "user-code-deployment",
+];
 /// The longest group name. `--group` has the same limit, and an error message repeats the number.
 const GROUP_NAME_BYTES_MAX: usize = 255;
 
 pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelcast> {
-    let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
+    let mut seen = BTreeMap::new();
     let mut config = Hazelcast::default();
-    note_unknown_attributes(root, &["id"], notes);
+    check_attributes(root, &["id"])?;
     for child in root.children() {
-        if UNIQUE_ELEMENTS.contains(&child.name())
-            && let Some(first) = seen.insert(child.name(), child.element.line)
-        {
-            return Err(ConfigError::Duplicate { location: child.location(), first });
+        if UNIQUE_ELEMENTS.contains(&child.name()) {
+            check_unique(&child, &mut seen)?;
         }
         match child.name() {
             "group" => config.group = group(&child, notes)?,
             "network" => config.network = network(&child, notes)?,
             "properties" => config.properties = properties::read(&child, notes)?,
-            "import" => notes.warn(
-                child.location(),
-                "ignored: <import> is not supported; copy the imported settings into this file",
-            ),
+            name if IRRELEVANT_ELEMENTS.contains(&name) => {
+                notes.info(child.location(), "ignored: not used by Quorate");
+            }
             // Applied below, because <group> may follow it.
             "cluster-name" => {}
-            _ => note_ignored(&child, notes),
+            _ => refuse_unless_inert(&child, notes)?,
         }
     }
     if let Some(node) = root.children().find(|child| child.name() == "cluster-name") {
@@ -55,12 +63,9 @@ pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelca
         if !groups.any(|group| group.children().any(|child| child.name() == "name")) {
             config.group.name = name;
         } else if name != config.group.name {
-            let message = "ignored: <group><name> takes precedence; remove one of them";
-            notes.warn(node.location(), message);
+            let problem = "differs from <group><name>; remove one of them";
+            return Err(ConfigError::unsupported(node.location(), problem));
         }
-    } else if !seen.contains_key("group") {
-        let message = "no <group> element; using the default group name and password \"orientdb\"";
-        notes.info(root.location(), message);
     }
     if let Some(network) = root.children().find(|child| child.name() == "network") {
         join::check_candidates(&network, &config)?;
@@ -78,22 +83,18 @@ fn group_name(node: &XmlNode<'_>) -> Result<String> {
 
 fn group(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Group> {
     let mut group = Group::default();
-    let mut seen = BTreeSet::new();
-    note_unknown_attributes(node, &[], notes);
+    let mut seen = BTreeMap::new();
+    check_attributes(node, &[])?;
     for child in node.children() {
-        warn_if_repeated(&child, &mut seen, notes);
+        check_unique(&child, &mut seen)?;
         match child.name() {
             "name" => group.name = group_name(&child)?,
-            "password" => {
-                if child.text().is_empty() {
-                    notes.warn(
-                        child.location(),
-                        "empty password: anyone who knows the group name can join the cluster",
-                    );
-                }
-                group.password = Secret::new(child.text().to_owned());
+            // Typically a variable that is set to nothing.
+            "password" if child.text().is_empty() => {
+                return Err(child.invalid_value("a password; remove the element to use none"));
             }
-            _ => note_ignored(&child, notes),
+            "password" => group.password = Some(Secret::new(child.text().to_owned())),
+            _ => refuse_unless_inert(&child, notes)?,
         }
     }
     Ok(group)
@@ -101,15 +102,15 @@ fn group(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Group> {
 
 fn network(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Network> {
     let mut network = Network::default();
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     let mut joins = join::JoinParser::default();
-    note_unknown_attributes(node, &[], notes);
+    check_attributes(node, &[])?;
     for child in node.children() {
         if child.name() != "join" {
-            warn_if_repeated(&child, &mut seen, notes);
+            check_unique(&child, &mut seen)?;
         }
         match child.name() {
-            "port" => port_element(&child, &mut network, notes)?,
+            "port" => port_element(&child, &mut network)?,
             "outbound-ports" => network.outbound_ports = outbound_ports(&child, notes)?,
             "reuse-address" => {
                 network.reuse_address =
@@ -119,15 +120,15 @@ fn network(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Network> {
             "interfaces" => interfaces(&child, &mut network, notes)?,
             "join" => joins.read(&child, notes)?,
             "symmetric-encryption" => network.encryption = encryption(&child, notes)?,
-            _ => note_ignored(&child, notes),
+            _ => refuse_unless_inert(&child, notes)?,
         }
     }
     network.join = joins.finish(node, notes);
     Ok(network)
 }
 
-fn port_element(node: &XmlNode<'_>, network: &mut Network, notes: &mut Notes) -> Result<()> {
-    note_unknown_attributes(node, &["auto-increment", "port-count"], notes);
+fn port_element(node: &XmlNode<'_>, network: &mut Network) -> Result<()> {
+    check_attributes(node, &["auto-increment", "port-count"])?;
     if !node.text().is_empty() {
         network.port.first = port(node)?;
     }
@@ -143,10 +144,10 @@ fn port_element(node: &XmlNode<'_>, network: &mut Network, notes: &mut Notes) ->
 fn outbound_ports(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Vec<(u16, u16)>> {
     let mut ranges = Vec::new();
     let mut any_port = false;
-    note_unknown_attributes(node, &[], notes);
+    check_attributes(node, &[])?;
     for child in node.children() {
         if child.name() != "ports" {
-            note_ignored(&child, notes);
+            refuse_unless_inert(&child, notes)?;
             continue;
         }
         let ports =
@@ -167,8 +168,8 @@ fn public_address(node: &XmlNode<'_>) -> Result<Option<PublicAddress>> {
 }
 
 fn interfaces(node: &XmlNode<'_>, network: &mut Network, notes: &mut Notes) -> Result<()> {
-    note_unknown_attributes(node, &["enabled"], notes);
-    let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
+    check_attributes(node, &["enabled"])?;
+    let enabled = is_enabled(node)?;
     let patterns = lenient_if_disabled(enabled, patterns(node, notes), notes)?.unwrap_or_default();
     if enabled && patterns.0.is_empty() {
         return Err(ConfigError::Missing { location: node.location(), missing: "<interface>" });
@@ -182,8 +183,8 @@ fn interfaces(node: &XmlNode<'_>, network: &mut Network, notes: &mut Notes) -> R
 const EXAMPLE_PASSWORD: &str = "thepass";
 
 fn encryption(node: &XmlNode<'_>, notes: &mut Notes) -> Result<SymmetricEncryption> {
-    note_unknown_attributes(node, &["enabled"], notes);
-    let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
+    check_attributes(node, &["enabled"])?;
+    let enabled = is_enabled(node)?;
     let parsed = lenient_if_disabled(enabled, encryption_content(node, notes), notes)?;
     let encryption = SymmetricEncryption { enabled, ..parsed.unwrap_or_default() };
     if enabled {
@@ -202,9 +203,9 @@ fn encryption(node: &XmlNode<'_>, notes: &mut Notes) -> Result<SymmetricEncrypti
 
 fn encryption_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<SymmetricEncryption> {
     let mut encryption = SymmetricEncryption::default();
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     for child in node.children() {
-        warn_if_repeated(&child, &mut seen, notes);
+        check_unique(&child, &mut seen)?;
         match child.name() {
             "algorithm" => child.text().clone_into(&mut encryption.algorithm),
             "salt" => child.text().clone_into(&mut encryption.salt),
@@ -212,7 +213,7 @@ fn encryption_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Symmetric
             "iteration-count" => {
                 encryption.iteration_count = text_number(&child, 1..=10_000_000, "")?;
             }
-            _ => note_ignored(&child, notes),
+            _ => refuse_unless_inert(&child, notes)?,
         }
     }
     Ok(encryption)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::configuration::AutoRemove;
 
-use super::elements::{describe_range, note_unknown_attributes, number};
+use super::elements::{check_attributes, describe_range, number};
 use crate::config::error::{ConfigError, Location, Result};
 use crate::config::note::Notes;
 use crate::config::xml::XmlNode;
@@ -58,7 +58,7 @@ const HEARTBEAT_SECONDS_MAX: u32 = 3_600;
 pub(super) fn read(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Properties> {
     let mut properties = Properties::default();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-    note_unknown_attributes(node, &[], notes);
+    check_attributes(node, &[])?;
     for child in node.children() {
         // Hazelcast also accepts the form <the.name>value</the.name>.
         let name = match (child.name(), child.attribute("name")) {
@@ -75,13 +75,31 @@ pub(super) fn read(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Properties> 
             location.path.push_str(&format!("[{short_name}]"));
         }
         let name = name.to_ascii_lowercase();
-        if !property(&mut properties, &name, child.text(), &location)? {
+        if property(&mut properties, &name, child.text(), &location)? {
+            if let Some(first) = seen.insert(name, location.line) {
+                return Err(ConfigError::Duplicate { location, first });
+            }
+        } else if is_irrelevant(&name) {
             notes.info(location, "ignored: not used by Quorate");
-        } else if seen.insert(name, location.line).is_some() {
-            notes.warn(location, "duplicate setting; this one overrides the earlier one");
+        } else {
+            let problem = "unsupported property; correct its name, or remove it";
+            return Err(ConfigError::unsupported(location, problem));
         }
     }
     Ok(properties)
+}
+
+/// Whether a property tunes only Hazelcast's own threads, tools and data. Others may be misspelled,
+/// or choose addresses, as `hazelcast.socket.bind.any` does.
+fn is_irrelevant(name: &str) -> bool {
+    #[rustfmt::skip]
+    const FAMILIES: [&str; 22] = [
+        "backpressure", "client", "clientengine", "diagnostics", "event", "graceful", "health", "io",
+        "jmx", "logging", "mancenter", "map", "mc", "memcache", "operation", "partition", "phone",
+        "query", "rest", "shutdownhook", "slow", "version",
+    ];
+    let family = name.strip_prefix("hazelcast.").and_then(|rest| rest.split('.').next());
+    family.is_some_and(|family| FAMILIES.contains(&family))
 }
 
 /// Parses one property into `properties`. Returns false if the property is not recognized.

@@ -11,20 +11,21 @@ use crate::config::provider::ProviderConfig;
 use crate::config::public_address::PublicAddress;
 use crate::config::secret::Secret;
 
-/// The default group name and password. The value is public, so it provides no authentication.
+/// The default group name.
 pub const DEFAULT_GROUP: &str = "quorate";
 
 /// A parsed `hazelcast.xml`.
 ///
-/// All elements about discovering and authenticating peers are read. Other elements are ignored
-/// with a [`Note`](crate::config::Note). Disabled blocks are parsed too, but an invalid value in them is only a warning.
+/// All elements about discovering and authenticating peers are read. Hazelcast's own data
+/// structures are ignored with a [`Note`](crate::config::Note), and any other enabled element is an error. Disabled blocks
+/// are parsed too, but an invalid value in them is only a warning.
 ///
 /// Differences from Hazelcast 3.8's parser:
 /// - A boolean must be `true`, `yes`, `on`, `false`, `no` or `off`. Hazelcast treats any unknown
 ///   word as false.
 /// - Values are validated when the file is read, not on first use.
-/// - `<group>` defaults to `orientdb`/`orientdb` and `<port>` to 2434, as in the file that OrientDB
-///   ships. Hazelcast uses `dev` and 5701.
+/// - `<group>` defaults to `quorate` without a password, and `<port>` to 2434. Hazelcast uses `dev`
+///   and 5701.
 ///
 /// The default is the file that OrientDB ships, minus its properties.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,10 +41,10 @@ pub struct Hazelcast {
 /// `<group>`: the name and password shared by all nodes of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Group {
-    /// `<name>`, `orientdb` if missing. 1 to 255 bytes.
+    /// `<name>`, `quorate` if missing. 1 to 255 bytes.
     pub name: String,
-    /// `<password>`, `orientdb` if missing.
-    pub password: Secret,
+    /// `<password>`, if present. Never empty.
+    pub password: Option<Secret>,
 }
 
 /// `<network>`: where a node listens, and how it finds and reaches its peers.
@@ -132,19 +133,11 @@ pub struct TcpIp {
     pub connection_timeout: Duration,
     /// The entries of `<member>`, `<members>` and `<interface>`, merged and deduplicated.
     pub members: Vec<Member>,
-    /// `<required-member>`: a member that is tried first. Unlike Hazelcast, Quorate does not
-    /// require it.
-    pub required_member: Option<Member>,
 }
 
 impl Default for TcpIp {
     fn default() -> Self {
-        Self {
-            enabled: false,
-            connection_timeout: Duration::from_secs(5),
-            members: Vec::new(),
-            required_member: None,
-        }
+        Self { enabled: false, connection_timeout: Duration::from_secs(5), members: Vec::new() }
     }
 }
 
@@ -193,8 +186,7 @@ impl Default for Network {
 
 impl Default for Group {
     fn default() -> Self {
-        let password = Secret::new(DEFAULT_GROUP.to_owned());
-        Self { name: DEFAULT_GROUP.to_owned(), password }
+        Self { name: DEFAULT_GROUP.to_owned(), password: None }
     }
 }
 
@@ -204,14 +196,10 @@ impl Members {
     pub fn from_hazelcast(hazelcast: &Hazelcast) -> Option<Self> {
         let network = &hazelcast.network;
         let tcp_ip = Some(&network.join.tcp_ip).filter(|tcp_ip| tcp_ip.enabled)?;
-        let required = tcp_ip.required_member.clone();
-        let mut list: Vec<Member> = required.iter().cloned().collect();
-        list.extend(tcp_ip.members.iter().filter(|m| Some(*m) != required.as_ref()).cloned());
         let tries = hazelcast.properties.tcp_join_port_try_count.as_ref();
         let port_tries = tries.and_then(|tries| u16::try_from(tries.value).ok());
         Some(Self {
-            list,
-            required,
+            list: tcp_ip.members.clone(),
             port: network.port,
             port_tries: port_tries.unwrap_or(Self::PORT_TRIES),
             interfaces: network.interfaces.clone(),

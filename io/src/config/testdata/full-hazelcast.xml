@@ -27,7 +27,7 @@
         </hz:trusted-interfaces>
       </hz:multicast>
       <hz:tcp-ip enabled="on" connection-timeout-seconds="11">
-        <hz:required-member>seed.example.org:7001</hz:required-member>
+        <hz:member>seed.example.org:7001</hz:member>
         <hz:member>node-a</hz:member>
         <hz:member>node_b:7002</hz:member>
         <hz:members>10.3.16.8, 192.168.1.0-7:2434

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use proptest::prelude::*;
 
 use super::super::{
-    AddressPattern, ConfigLimits, Hazelcast, Interfaces, Member, Members, Patterns, Port,
-    PublicAddress, Variables, parse_outbound_ports,
+    AddressPattern, ConfigLimits, Interfaces, Member, Members, Patterns, Port, PublicAddress,
+    parse_outbound_ports,
 };
 
 fn ip(text: &str) -> IpAddr {
@@ -26,7 +26,6 @@ fn list(port: Port, entries: &[&str]) -> Members {
     let parse = |text: &&str| Member::parse(text).expect("a member");
     Members {
         list: entries.iter().map(parse).collect(),
-        required: None,
         port,
         port_tries: Members::PORT_TRIES,
         interfaces: Interfaces::default(),
@@ -186,18 +185,6 @@ fn oversized_list_is_rejected_before_expansion() {
     assert!(list(Port::default(), &wide[..16]).expand().is_ok());
     let error = list(Port::default(), &wide).expand().expect_err("4352 addresses");
     assert_eq!((error.count, error.max), (17 * 256, ConfigLimits::CANDIDATES));
-}
-
-#[test]
-fn required_member_is_listed_first_and_once() {
-    let xml = b"<hazelcast><network><join><tcp-ip enabled='true'><member>a</member>\
-        <member>b</member><required-member>b</required-member></tcp-ip></join></network>\
-        </hazelcast>";
-    let config = Hazelcast::parse("x.xml", xml, &Variables::none()).expect("accepted").0;
-    let members = Members::from_hazelcast(&config).expect("enabled");
-    let names: Vec<_> = members.expand().expect("two").hosts.into_iter().map(|h| h.0).collect();
-    assert_eq!(names, ["b", "a"]);
-    assert_eq!(members.required, Member::parse("b"));
 }
 
 #[tokio::test]

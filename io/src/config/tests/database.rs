@@ -83,8 +83,6 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
         Some(AutoRemove::AfterMs(5000))
     );
     assert_eq!(config.data_centers["rome"].servers, ["europe-0", "europe-1"]);
-    assert_eq!(config.data_centers["rome"].write_quorum, QuorumRule::Majority);
-    assert_eq!(config.data_centers["austin"].write_quorum, QuorumRule::All);
     assert_eq!(config.servers["europe-0"], Role::Master);
     assert_eq!(config.servers["archive"], Role::Replica);
     assert_eq!(config.shards["internal"], ShardRules::default());
@@ -92,8 +90,7 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
     assert_eq!(europe.servers, [server("europe-0"), server("europe-1"), PlacementRule::NewNode]);
     assert_eq!(europe.owner.as_deref(), Some("europe-1"));
     assert_eq!(europe.read_your_writes, Some(true));
-    let noted = Vec::from_iter(notes.iter().map(|note| (note.level, note.location.path.as_str())));
-    assert_eq!(noted, [(Level::Warning, "dataCenters.austin.writeQuorum")]);
+    assert!(notes.is_empty(), "{notes:#?}");
 }
 
 #[test]
@@ -157,28 +154,21 @@ fn auto_remove_values_are_parsed() {
 }
 
 #[test]
-fn unknown_keys_are_noted_and_wrong_case_is_pointed_out() {
-    let json = "{\n\"frob\": [1, {\"x\": null}],\n\"writequorum\": 2,\n\"clusters\": {\"*\": {\n\
-                \"replication\": true, \"readQuorum\": 1.0e0}}}";
-    let error =
-        DatabaseConfig::parse("x.json", json.as_bytes()).expect_err("1.0e0 is not an integer");
-    let expected = "x.json:5: clusters.*.readQuorum: invalid value \"1.0\"";
-    assert!(error.to_string().starts_with(expected), "{error}");
-    let (_, notes) = read(&json.replace("1.0e0", "1"));
-    let messages: Vec<String> = notes.iter().map(ToString::to_string).collect();
-    let expected = [
-        "x.json:2: frob: ignored: unknown key",
-        "x.json:3: writequorum: ignored: keys are case-sensitive; did you mean \"writeQuorum\"?",
-        "x.json:5: clusters.*.replication: ignored: unknown key",
-    ];
-    assert_eq!(messages, expected);
-    assert!(notes.iter().all(|note| note.level == Level::Warning));
-}
-
-#[test]
-fn rules_of_a_reserved_shard_are_not_ignored_in_silence() {
-    let (_, notes) = read(r#"{"clusters": {"internal": {}, "index": {"servers": ["a"]}}}"#);
-    assert_eq!(Vec::from_iter(notes.iter().map(|note| &note.location.path)), ["clusters.index"]);
+fn settings_that_would_have_no_effect_are_refused() {
+    for (json, expected) in [
+        (r#"{"read_quorum": 2}"#, "read_quorum: unknown key; did you mean \"readQuorum\"?"),
+        (r#"{"writequorum": 3}"#, "writequorum: unknown key; did you mean \"writeQuorum\"?"),
+        (r#"{"owner": "a"}"#, "owner: unknown key; expected one of"),
+        (r#"{"shards": {"*": {"copies": 3}}}"#, "shards.*.copies: unknown key"),
+        (r#"{"shards": {"*": {"readQuorum": 1.0e0}}}"#, "shards.*.readQuorum: invalid value"),
+        (r#"{"zones": {"a": {"server": ["a"]}}}"#, "zones.a.server: unknown key"),
+        (r#"{"zones": {"a": {"writeQuorum": "all"}}}"#, "zones.a.writeQuorum: invalid value"),
+        (r#"{"clusters": {"index": {"servers": ["a"]}}}"#, "clusters.index: this name is reserved"),
+    ] {
+        let error = DatabaseConfig::parse("x.json", json.as_bytes()).expect_err(json).to_string();
+        assert!(error.starts_with(&format!("x.json:1: {expected}")), "{error}");
+    }
+    assert!(read(r#"{"@type": "d", "@version": 0}"#).1.is_empty());
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn orientdb_22_default_file_loads_unchanged() {
     let xml = include_str!("../testdata/orientdb-2.2-hazelcast.xml");
     let (config, notes) = read(xml);
     assert_eq!(config.group.name, "orientdb");
-    assert_eq!(config.group.password.expose(), "orientdb");
+    assert_eq!(config.group.password.as_ref().unwrap().expose(), "orientdb");
     assert_eq!(config.network.port, Port { first: 2434, auto_increment: true, count: 100 });
     let multicast = &config.network.join.multicast;
     assert!(multicast.enabled);
@@ -75,7 +75,7 @@ fn examples_from_the_manual_load_unchanged() {
 fn all_settings_are_parsed_with_a_namespace_prefix() {
     let (config, notes) = read(include_str!("../testdata/full-hazelcast.xml"));
     assert_eq!(config.group.name, "shop");
-    assert_eq!(config.group.password.expose(), "<p&w>");
+    assert_eq!(config.group.password.as_ref().unwrap().expose(), "<p&w>");
     let network = &config.network;
     assert_eq!(network.port, Port { first: 7000, auto_increment: false, count: 20 });
     assert_eq!(network.outbound_ports, [(33000, 35000), (37000, 37002), (38000, 38002)]);
@@ -93,8 +93,7 @@ fn all_settings_are_parsed_with_a_namespace_prefix() {
     let tcp_ip = &network.join.tcp_ip;
     assert!(tcp_ip.enabled);
     assert_eq!(tcp_ip.connection_timeout, Duration::from_secs(11));
-    assert_eq!(tcp_ip.required_member, Member::parse("seed.example.org:7001"));
-    let listed = "node-a node_b:7002 10.3.16.8 192.168.1.0-7:2434 192.168.2.* [fe80::1]:7003";
+    let listed = "seed.example.org:7001 node-a node_b:7002 10.3.16.8 192.168.1.0-7:2434 192.168.2.* [fe80::1]:7003";
     assert_eq!(tcp_ip.members, members(&listed.split(' ').collect::<Vec<_>>()));
     assert!(network.join.providers.is_empty());
     let encryption = &network.encryption;
@@ -144,9 +143,8 @@ fn empty_file_uses_defaults_and_multicast() {
 }
 
 #[test]
-fn missing_enabled_attribute_means_disabled() {
-    let inner = "<join><multicast/><tcp-ip><member>a</member></tcp-ip><aws/></join>\
-                 <interfaces><interface>10.0.0.*</interface></interfaces><symmetric-encryption/>";
+fn empty_block_without_the_enabled_attribute_is_disabled() {
+    let inner = "<join><multicast/><tcp-ip/><aws/></join><interfaces/><symmetric-encryption/>";
     let (config, _) = read(&in_network(inner));
     let network = &config.network;
     assert!(!network.join.multicast.enabled && !network.join.tcp_ip.enabled);
@@ -168,8 +166,8 @@ fn text_may_contain_comments_cdata_and_entities() {
 }
 
 #[test]
-fn variables_expand_once_and_undefined_ones_warn() {
-    let xml = "<hazelcast>\n<group><name>${name}-${nobody}</name></group>\n<network>\n\
+fn variables_expand_once() {
+    let xml = "<hazelcast>\n<group><name>${name}</name></group>\n<network>\n\
                <port auto-increment=\"${auto}\">24${port}</port>\n\
                <join><multicast enabled=\"true\"/></join></network></hazelcast>";
     let lookup = |name: &str| match name {
@@ -180,11 +178,9 @@ fn variables_expand_once_and_undefined_ones_warn() {
     };
     let (config, notes) =
         Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::new(&lookup)).expect("accepted");
-    assert_eq!(config.group.name, "${port}-${nobody}");
+    assert_eq!(config.group.name, "${port}");
     assert_eq!(config.network.port, Port { first: 2434, auto_increment: false, count: 100 });
-    let warning = "x.xml:2: hazelcast/group/name: undefined variable ${nobody} is left unchanged";
-    assert_eq!(messages(&notes), [warning]);
-    assert_eq!(notes[0].level, Level::Warning);
+    assert!(notes.is_empty(), "{notes:#?}");
 }
 
 #[test]
@@ -224,20 +220,48 @@ fn invalid_value_in_disabled_block_is_a_warning() {
 }
 
 #[test]
-fn unknown_elements_attributes_and_properties_are_noted_by_path() {
-    let xml = "<hazelcast>\n<frob><x/></frob><network>\n<port speed='9'>2434</port>\n<ssl/>\
-               <join><multicast enabled='true'>\n<x/></multicast></join></network>\
-               <properties>\n<property name='a.b'>1</property></properties><group/></hazelcast>";
-    let ignored = "ignored: not used by Quorate";
-    let expected = [
-        format!("x.xml:2: hazelcast/frob: {ignored}"),
-        format!("x.xml:3: hazelcast/network/port/@speed: {ignored}"),
-        "x.xml:4: hazelcast/network/ssl: ignored: traffic between nodes is always encrypted"
-            .to_owned(),
-        format!("x.xml:5: hazelcast/network/join/multicast/x: {ignored}"),
-        format!("x.xml:6: hazelcast/properties/property[a.b]: {ignored}"),
-    ];
-    assert_eq!(messages(&read(xml).1), expected);
+fn settings_that_would_have_no_effect_are_refused() {
+    let password = |text: &str| format!("<group><password>{text}</password></group>");
+    let network = |inner: &str| format!("<network>{inner}</network>");
+    let join = |inner: &str| network(&format!("<join>{inner}</join>"));
+    let property = |name: &str| format!("<property name='hazelcast.{name}'>9</property>");
+    let properties = |inner: &str| format!("<properties>{inner}</properties>");
+    let interface = "<interface>10.0.0.*</interface>";
+    for (content, expected) in [
+        (password("${group.password}"), "group/password: ${group.password} is undefined"),
+        (password("$ENC{c2FsdA==:531:aHVzaA==}"), "group/password: encrypted values"),
+        (password(""), "group/password: invalid value"),
+        ("<group><pasword>a</pasword></group>".into(), "group/pasword: unsupported element"),
+        ("<advanced-network enabled='true'/>".into(), "advanced-network: unsupported element"),
+        ("<import resource='a.xml'/>".into(), "import: unsupported element"),
+        ("<security enabled='true'/>".into(), "security: unsupported element"),
+        ("<cluster-name>a</cluster-name><group><name>b</name></group>".into(), "name: differs"),
+        (network("<ssl enabled='true'/>"), "ssl: unsupported element"),
+        (network("<port>1</port><port>2</port>"), "port: duplicate of"),
+        (network(&format!("<interfaces>{interface}</interfaces>")), "attribute \"enabled\""),
+        (network("<interfaces enable='true'/>"), "@enable: unsupported attribute"),
+        (join("<tcpip enabled='true'/>"), "tcpip: unsupported element"),
+        (join("<multicast enabled='false'/><multicast enabled='true'/>"), "duplicate of"),
+        (join("<aws enabled='true'><tagkey>a</tagkey></aws>"), "not a supported setting"),
+        (join("<tcp-ip enabled='true'><required-member>a</required-member></tcp-ip>"), "--expect"),
+        (properties(&property("socket.bind.any")), "unsupported property"),
+        (properties(&property("initial.min.clustersize")), "unsupported property"),
+        (properties(&property("max.join.seconds").repeat(2)), "duplicate of"),
+    ] {
+        let xml = format!("<hazelcast>{content}</hazelcast>");
+        let error = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect_err(&xml);
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn disabled_blocks_may_hold_anything() {
+    let xml = "<hazelcast><advanced-network enabled='false'><join>${a}</join></advanced-network>\
+               <network><join><tcp-ip enabled='false'><x>$ENC{b}</x></tcp-ip></join></network>\
+               </hazelcast>";
+    let (config, notes) = read(xml);
+    assert_eq!(config, read("<hazelcast/>").0);
+    assert_eq!(messages(&notes).concat().matches("ignored: not enabled").count(), 2, "{notes:#?}");
 }
 
 #[test]
@@ -248,23 +272,12 @@ fn repeatable_elements_may_repeat() {
 }
 
 #[test]
-fn second_port_overrides_the_first_with_a_warning() {
-    let (config, notes) = read(&in_network("<port>1</port>\n<port>2</port>"));
-    assert_eq!(config.network.port.first, 2);
-    let duplicate =
-        "x.xml:2: hazelcast/network/port: duplicate setting; this one overrides the earlier one"
-            .to_owned();
-    assert!(messages(&notes).contains(&duplicate));
-}
-
-#[test]
 fn member_lists_are_merged_and_deduplicated() {
     let inner = "<join><tcp-ip enabled='yes'><member>a</member><members>b, a;c:2434\n d</members>\
                  <member-list><member>e</member></member-list><interface>b</interface>\
                  <required-member></required-member></tcp-ip></join>";
     let tcp_ip = read(&in_network(inner)).0.network.join.tcp_ip;
     assert_eq!(tcp_ip.members, members(&["a", "b", "c:2434", "d", "e"]));
-    assert_eq!(tcp_ip.required_member, None);
 }
 
 #[test]
@@ -297,17 +310,13 @@ fn other_encoding_is_rejected_only_for_non_ascii_text() {
 }
 
 #[test]
-fn cluster_name_sets_the_group_unless_the_group_has_a_name() {
+fn cluster_name_sets_the_group() {
     let read_with = |group: &str| {
         read(&format!("<hazelcast><cluster-name>shop</cluster-name>{group}</hazelcast>"))
     };
     assert_eq!(read_with("").0.group.name, "shop");
     let group = read_with("<group><password>p</password></group>").0.group;
-    assert_eq!((group.name.as_str(), group.password.expose()), ("shop", "p"));
-    let (config, notes) = read_with("<group><name>old</name></group>");
-    assert_eq!(config.group.name, "old");
-    assert_eq!(notes[0].level, Level::Warning);
-    assert_eq!(notes[0].location.path, "hazelcast/cluster-name");
+    assert_eq!((group.name.as_str(), group.password.as_ref().unwrap().expose()), ("shop", "p"));
 }
 
 #[test]

@@ -234,13 +234,12 @@ fn variable_expansion_is_limited() {
 
 #[test]
 fn notes_are_limited_and_report_the_omitted_count() {
-    let xml = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(1_000));
+    let xml = format!("<hazelcast>{}</hazelcast>", "<map/>".repeat(1_000));
     let (_, notes) =
         Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("accepted");
     assert_eq!(notes.len(), ConfigLimits::NOTES);
     let last = notes.last().expect("a note");
-    // 1,000 unknown elements and the missing group.
-    assert_eq!(last.message, "746 more notes are not shown");
+    assert_eq!(last.message, "745 more notes are not shown");
 }
 
 #[test]
@@ -248,14 +247,14 @@ fn notes_and_debug_output_never_contain_passwords() {
     let xml = br#"<hazelcast>
         <group><name>a</name><password>hush-1</password></group>
         <network><join><aws enabled="false"><secret-key>hush-2</secret-key></aws></join>
-        <ssl><properties><property name="keyStorePassword">hush-3</property></properties></ssl>
+        <ssl enabled="false"><properties><property name="keyStorePassword">hush-3</property></properties></ssl>
         <symmetric-encryption enabled="true"><password>hush-4</password></symmetric-encryption>
         </network></hazelcast>"#;
     let (hazelcast, notes) = Hazelcast::parse("x.xml", xml, &Variables::none()).expect("accepted");
     let shown = notes.iter().map(ToString::to_string).collect::<String>();
     let all = format!("{hazelcast:?} {notes:?} {shown}");
     let (settings, notes) = Settings::new(Some(hazelcast), None).expect("settings");
-    assert_eq!(settings.password.expose(), "hush-1");
+    assert_eq!(settings.password.as_ref().unwrap().expose(), "hush-1");
     assert!(!format!("{all} {settings:?} {notes:?}").contains("hush-"));
 }
 
@@ -263,7 +262,7 @@ fn notes_and_debug_output_never_contain_passwords() {
 fn messages_escape_control_characters() {
     let escape = "\u{1b}[31m";
     let xml = format!(
-        "<hazelcast><properties><property name='{escape}'>1</property></properties><network><port>{escape}</port></network></hazelcast>"
+        "<hazelcast><properties><property name='hazelcast.io.{escape}'>1</property></properties><network><port>{escape}</port></network></hazelcast>"
     );
     let error = parse(&xml).expect_err("not a valid port").to_string();
     assert!(!error.contains('\u{1b}'), "{error}");

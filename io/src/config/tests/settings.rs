@@ -36,7 +36,7 @@ fn defaults_are_quorate_timings_and_orientdb_network() {
     let (settings, notes) = Settings::new(None, None).expect("settings");
     assert_eq!(settings.timings, Timings::default());
     assert_eq!(settings.group, "quorate");
-    assert!(settings.password_is_public());
+    assert_eq!(settings.password, None);
     assert_eq!(settings.port.first, 2434);
     let multicast = settings.multicast.expect("on");
     assert_eq!((multicast.group, multicast.port), (Ipv4Addr::new(235, 1, 1, 1), 2434));
@@ -63,12 +63,13 @@ fn orientdb_default_file_keeps_fast_elections() {
 #[test]
 fn all_file_values_reach_the_settings() {
     let (settings, _) = settings_from_xml(include_str!("../testdata/full-hazelcast.xml"));
-    assert_eq!((settings.group.as_str(), settings.password.expose()), ("shop", "<p&w>"));
-    assert!(!settings.password_is_public());
+    assert_eq!(
+        (settings.group.as_str(), settings.password.as_ref().unwrap().expose()),
+        ("shop", "<p&w>")
+    );
     assert!(settings.multicast.is_none());
     let members = settings.members.expect("on");
     assert_eq!((members.list.len(), members.port_tries), (7, 2));
-    assert!(members.required.is_some());
     let encryption = settings.encryption.expect("on");
     assert_eq!((encryption.algorithm.as_str(), encryption.salt.as_str()), ("Blowfish", "sea"));
     assert_eq!(encryption.iteration_count, 4096);

@@ -44,7 +44,6 @@ pub(super) fn configure(args: &Start, settings: &mut Settings) -> Result<(), Fai
     settings.providers = providers;
     settings.members = (!list.is_empty()).then(|| Members {
         list,
-        required: None,
         port: settings.port,
         port_tries: Members::PORT_TRIES,
         interfaces: Interfaces::default(),
