@@ -56,6 +56,9 @@ pub enum NotReady {
         /// The number of servers that have not joined.
         missing: u32,
     },
+    /// This many of the servers that a new cluster has waited for do not vote yet.
+    #[error("--expect: {0} more servers must become voters")]
+    AwaitingVoters(usize),
     /// The node may be about to replace its databases with those of another cluster.
     #[error("joining another cluster, which may replace this node's databases")]
     MergePending,
@@ -209,6 +212,10 @@ impl Inspector<'_> {
                 && self.peers_ahead().next().is_none(),
             has_healthy_server: config.is_some_and(|it| it.servers.keys().any(is_healthy)),
         };
-        decide(&facts, traffic, database)
+        decide(&facts, traffic, database)?;
+        match self.expected_voters_missing() {
+            0 => Ok(()),
+            missing => Err(NotReady::AwaitingVoters(missing)),
+        }
     }
 }

@@ -8,7 +8,7 @@ use super::condition::{Condition, ShardName, Subject};
 use super::inspector::Inspector;
 use crate::backup::WrongClock;
 use crate::configuration::{
-    Absorption, Configuration, ConfigurationQueries as _, Impairment, ServerStatus,
+    Absorption, Configuration, ConfigurationQueries as _, Impairment, Role, ServerStatus,
 };
 use crate::ids::{LogId, NodeId};
 use crate::node::shards::backups::Backups;
@@ -199,6 +199,21 @@ impl Inspector<'_> {
         if let Some((missing @ 1.., expected)) = self.expected_servers() {
             add(Cause::ServersExpected { missing, expected });
         }
+    }
+
+    /// The number of masters that a new cluster with `--expect` has admitted but not yet made voters.
+    /// Until it has, its quorum is smaller than the operator has asked for.
+    /// Test: `new_cluster_is_not_ready_before_the_expected_masters_vote`.
+    pub(super) fn expected_voters_missing(&self) -> usize {
+        let (Some(config), Some(raft)) = (self.cluster_config, self.raft) else { return 0 };
+        if config.last_log != LogId::CONFIGURATION {
+            return 0;
+        }
+        let servers = config.servers.values();
+        let masters =
+            servers.filter(|it| it.role == Role::Master && it.status == ServerStatus::Online);
+        let expected = masters.take(config.defaults.expect as usize).count();
+        expected.saturating_sub(raft.membership().incoming.voters.len())
     }
 
     /// Until `--expect` is met: the number of servers that are missing, and the number expected.

@@ -14,6 +14,25 @@ fn three_nodes(settings: &Settings) -> World {
 }
 
 #[test]
+fn new_cluster_is_not_ready_before_the_expected_masters_vote() {
+    let mut world = World::new();
+    for number in 0..3 {
+        world.add(&format!("n{number}"), Defaults { expect: 3, ..Defaults::default() });
+        world.start(number);
+    }
+    let has_waited = std::cell::Cell::new(false);
+    world.wait(SECOND * 10, |world| {
+        (0..3).fold(true, |all_ready, at| {
+            let readiness = world.node(at).readiness(ReadyFor::Write, None);
+            has_waited
+                .set(has_waited.get() || matches!(readiness, Err(NotReady::AwaitingVoters(_))));
+            all_ready && readiness.is_ok()
+        })
+    });
+    assert!(has_waited.get(), "no server was ever listed without a vote");
+}
+
+#[test]
 fn a_restarted_node_is_ready_only_once_it_has_applied_what_it_missed() {
     // After the short outage the copy is still ONLINE; after the long one it is not.
     for outage in [SECOND, SECOND * 8] {
