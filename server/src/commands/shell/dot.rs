@@ -22,7 +22,7 @@ pub(super) const COMMANDS: [(&str, &str, &str); 17] = [
     (".import", "FILE TABLE", "load a CSV file; --skip N, --colsep CHAR, --ascii"),
     (".indexes", "[TABLE]", "list the indexes of all tables, or of one"),
     (".layout", "", "show the owner (X) and copies (o) of each shard"),
-    (".mode", "MODE", "set the output format: table, json, csv or list"),
+    (".mode", "MODE", "set the output format: table, json, csv, raw-csv or list"),
     (".quit", "", "exit the shell (or press Ctrl-D)"),
     (".read", "FILE", "run the SQL and dot commands in a file"),
     (".schema", "[TABLE]", "show the CREATE statements of all tables, or of one"),
@@ -75,6 +75,10 @@ pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<Stri
             String::new()
         }
         (".mode", []) => format!("{}\n", session.mode.name()),
+        (".mode", ["csv"]) if session.is_sqlite3 => {
+            session.mode = OutputMode::RawCsv;
+            String::new()
+        }
         (".mode", [name]) => {
             let modes = OutputMode::NAMES.join(", ");
             session.mode = OutputMode::from_name(name)

@@ -180,6 +180,9 @@ impl<'s> Interpreter<'s> {
             while let Some(batch) = self.session.next_batch(&mut result)? {
                 self.show(&formatter.rows(&batch))?;
             }
+            if let Some(notice) = formatter.notice() {
+                eprintln!("quorate: warning: {notice}");
+            }
             self.show(&formatter.finish())?;
         } else if self.session.mode == OutputMode::Table
             && !(is_quiet || controls_transaction || keyword == "PRAGMA")

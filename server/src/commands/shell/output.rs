@@ -15,15 +15,17 @@ pub(crate) enum OutputMode {
     Table,
     /// One JSON array of objects per statement.
     Json,
-    /// Comma-separated values with a header row.
+    /// Comma-separated values with a header row. Text that a spreadsheet would run gets a leading `'`.
     Csv,
+    /// Like `csv`, with every value unchanged, for programs and `.import`.
+    RawCsv,
     /// Unquoted values between `|`, as `sqlite3` prints them.
     List,
 }
 
 impl OutputMode {
     /// The names of all modes, in the order of the variants.
-    pub(super) const NAMES: [&str; 4] = ["table", "json", "csv", "list"];
+    pub(super) const NAMES: [&str; 5] = ["table", "json", "csv", "raw-csv", "list"];
 
     pub(super) fn from_name(name: &str) -> Option<Self> {
         clap::ValueEnum::from_str(name, false).ok()
@@ -40,6 +42,8 @@ pub(super) struct RowFormatter {
     columns: Vec<String>,
     headers: bool,
     count: u64,
+    /// The number of CSV fields that were changed so that a spreadsheet takes them as text.
+    guarded: u64,
 }
 
 impl RowFormatter {
@@ -49,6 +53,7 @@ impl RowFormatter {
             headers,
             columns: columns.iter().map(|column| column.name.clone()).collect(),
             count: 0,
+            guarded: 0,
         }
     }
 
@@ -62,9 +67,28 @@ impl RowFormatter {
             OutputMode::Json => format!(",\n{}", as_json(&self.columns, rows)),
             OutputMode::List if is_first => as_list(header, rows),
             OutputMode::List => as_list(None, rows),
-            OutputMode::Csv if is_first => as_csv(header, rows),
-            OutputMode::Csv => as_csv(None, rows),
+            OutputMode::Csv | OutputMode::RawCsv => {
+                let is_guarded = self.mode == OutputMode::Csv;
+                as_csv(if is_first { header } else { None }, rows, |text| {
+                    if !is_guarded || !looks_like_formula(text) {
+                        return csv_field(text);
+                    }
+                    self.guarded += 1;
+                    csv_field(&format!("'{text}"))
+                })
+            }
         }
+    }
+
+    /// Says that values were changed, if any were.
+    pub(super) fn notice(&self) -> Option<String> {
+        (self.guarded > 0).then(|| {
+            format!(
+                "a leading ' keeps spreadsheets from running {} of the values; the mode raw-csv \
+                 writes them unchanged",
+                self.guarded
+            )
+        })
     }
 
     /// The text after the last row.
@@ -73,7 +97,7 @@ impl RowFormatter {
         match self.mode {
             OutputMode::Table => format!("{start}{}\n", row_count(self.count)),
             OutputMode::Json => format!("{start}]\n"),
-            OutputMode::Csv | OutputMode::List => start,
+            OutputMode::Csv | OutputMode::RawCsv | OutputMode::List => start,
         }
     }
 }
@@ -169,28 +193,35 @@ fn json_value(value: &Value) -> String {
 }
 
 /// Formats rows as RFC 4180 CSV, but with `\n` line endings. NULL is an empty field.
-fn as_csv(header: Option<&[String]>, rows: &[Vec<Value>]) -> String {
+fn as_csv(
+    header: Option<&[String]>,
+    rows: &[Vec<Value>],
+    mut field: impl FnMut(&str) -> String,
+) -> String {
     let line = |fields: Vec<String>| fields.join(",") + "\n";
-    let header = header.map(|names| line(names.iter().map(|name| csv_field(name)).collect()));
+    let header = header.map(|names| line(names.iter().map(|name| field(name)).collect()));
     let mut text = header.unwrap_or_default();
     for row in rows {
-        text += &line(row.iter().map(csv_value).collect());
+        let fields = row.iter().map(|value| match value {
+            Value::Null => String::new(),
+            Value::Text(text) => field(text),
+            other => cell(other),
+        });
+        text += &line(fields.collect());
     }
     text
 }
 
-fn csv_value(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::Text(text) => csv_field(text),
-        other => cell(other),
-    }
+/// Whether a spreadsheet may evaluate `text`, even in quotes. The console has the same rule.
+fn looks_like_formula(text: &str) -> bool {
+    text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
 }
 
-/// Quotes a field if necessary. An empty string is quoted to distinguish it from NULL.
+/// Quotes a field if necessary. An empty string is quoted to distinguish it from NULL. In some
+/// locales, a spreadsheet also starts a new cell at a semicolon or a tab.
 fn csv_field(text: &str) -> String {
     let plain = !text.is_empty()
-        && !text.contains([',', '"', '\n', '\r'])
+        && !text.contains([',', ';', '\t', '"', '\n', '\r'])
         && !text.starts_with(' ')
         && !text.ends_with(' ');
     if plain { text.to_owned() } else { format!("\"{}\"", text.replace('"', "\"\"")) }
@@ -209,9 +240,23 @@ mod tests {
         assert_eq!(json_value(&Value::Text("a\"b\n".to_owned())), "\"a\\\"b\\n\"");
         assert_eq!(json_value(&Value::Blob(vec![0, 255])), "{\"base64\":\"AP8=\"}");
         assert_eq!(json_value(&Value::Integer(i64::MIN)), "-9223372036854775808");
-        assert_eq!(csv_value(&Value::Null), "");
-        assert_eq!(csv_value(&Value::Text(String::new())), "\"\"");
-        assert_eq!(csv_value(&Value::Text("a,\"b\"\nc".to_owned())), "\"a,\"\"b\"\"\nc\"");
+        let row = vec![Value::Null, Value::Text(String::new()), Value::Text("a,\"b\"\nc".into())];
+        assert_eq!(as_csv(None, &[row], csv_field), ",\"\",\"a,\"\"b\"\"\nc\"\n");
+    }
+
+    #[test]
+    fn text_stays_text_in_a_spreadsheet_unless_raw_csv_is_chosen() {
+        let columns = [Column { name: "=a".to_owned(), decltype: None }];
+        let texts = ["=1+1", "\t@b", "-1", "c;=1"].map(|text| vec![Value::Text(text.to_owned())]);
+        let rows = [&texts[..], &[vec![Value::Integer(-1)]]].concat();
+        for (mode, expected) in [
+            (OutputMode::Csv, "'=a\n'=1+1\n\"'\t@b\"\n'-1\n\"c;=1\"\n-1\n"),
+            (OutputMode::RawCsv, "=a\n=1+1\n\"\t@b\"\n-1\n\"c;=1\"\n-1\n"),
+        ] {
+            let mut formatter = RowFormatter::new(mode, true, &columns);
+            assert_eq!(formatter.rows(&rows), expected);
+            assert_eq!(formatter.notice().is_some(), mode == OutputMode::Csv);
+        }
     }
 
     #[test]

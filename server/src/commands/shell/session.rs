@@ -40,6 +40,8 @@ pub(super) struct Session {
     database: Option<String>,
     shard: Option<String>,
     pub(super) mode: OutputMode,
+    /// Whether the caller expects the exact CSV of `sqlite3` from `.mode csv`.
+    pub(super) is_sqlite3: bool,
     pub(super) timer: bool,
     pub(super) headers: bool,
     /// If set, Ctrl-C interrupts the running statement instead of exiting.
@@ -68,6 +70,7 @@ impl Session {
             database: None,
             shard: None,
             mode,
+            is_sqlite3: false,
             timer: false,
             headers: true,
             interrupts: None,

@@ -35,6 +35,8 @@ pub(crate) fn run(arguments: &[OsString]) -> Result<(), Failure> {
     for option in options {
         match option.to_string_lossy().trim_start_matches('-') {
             "bail" | "batch" => {}
+            // The caller is a program that expects what `sqlite3` prints.
+            "csv" => mode = OutputMode::RawCsv,
             "readonly" => is_read_only = true,
             name @ ("header" | "noheader") => headers = name == "header",
             name => {
@@ -51,7 +53,7 @@ pub(crate) fn run(arguments: &[OsString]) -> Result<(), Failure> {
     let connected =
         ShellConnection { client, options, database: Some(database), shard, data: None };
     let mut session = Session::new(runtime, connected, mode)?;
-    session.headers = headers;
+    (session.headers, session.is_sqlite3) = (headers, true);
     for pragma in
         ["foreign_keys = OFF"].into_iter().chain(is_read_only.then_some("query_only = ON"))
     {
