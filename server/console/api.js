@@ -3,13 +3,47 @@
 import { byId, h, patch } from "./dom.js";
 
 const TOKEN_KEY = "quorate-token";
+const NOTICE_KEY = "quorate-notice";
 
 export const hasToken = () => sessionStorage.getItem(TOKEN_KEY) !== null;
 
-/** Sets the token for this tab, or forgets it if `token` is null. */
-export function setToken(token) {
-  if (token === null) sessionStorage.removeItem(TOKEN_KEY);
-  else sessionStorage.setItem(TOKEN_KEY, token);
+/** @type {boolean} */
+let isRestarting = false;
+
+/**
+ * Starts the page afresh with `token`, or signed out if that is null, and then shows `notice`. Only a new
+ * document is certain to keep nothing of the former user, in any module, field or request in flight.
+ * @param {string | null} token
+ * @param {string} [notice]
+ * @returns {void}
+ */
+export function restartWith(token, notice = "") {
+  // A late answer to a request of the former user must not sign out the next one.
+  if (isRestarting) return;
+  isRestarting = true;
+  // The address can name a database, and browsers fill in the fields again after a reload.
+  if (hasToken()) history.replaceState(null, "", location.pathname);
+  document.body.hidden = true;
+  for (const field of document.querySelectorAll("input, textarea")) field.value = "";
+  const store = () => {
+    sessionStorage.clear();
+    if (token !== null) sessionStorage.setItem(TOKEN_KEY, token);
+    sessionStorage.setItem(NOTICE_KEY, notice);
+  };
+  store();
+  // This document keeps running until the next one has arrived.
+  addEventListener("pagehide", store);
+  location.reload();
+}
+
+/**
+ * The notice of the last `restartWith`, once.
+ * @returns {string}
+ */
+export function takeNotice() {
+  const notice = sessionStorage.getItem(NOTICE_KEY) ?? "";
+  sessionStorage.removeItem(NOTICE_KEY);
+  return notice;
 }
 
 /** An error response. Network failures are thrown as the browser's own errors. */

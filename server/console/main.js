@@ -1,7 +1,7 @@
 // Signing in, navigation and polling.
 
 import { renderActivity } from "./activity.js";
-import { ApiError, hasToken, request, setToken } from "./api.js";
+import { ApiError, hasToken, request, restartWith, takeNotice } from "./api.js";
 import { renderBackups } from "./backups.js";
 import { renderChanges } from "./changes.js";
 import { drawCharts } from "./charts.js";
@@ -24,12 +24,16 @@ const VIEWS = {
 let overview = null;
 let needsLogin = false;
 
-/** A link may carry a token as its fragment, which browsers do not send to servers. */
+/**
+ * A link may carry a token as its fragment, which browsers do not send to servers.
+ * @returns {boolean} Whether this one does, so that the page is restarting.
+ */
 function adoptTokenFromLink() {
-  if (!/^#[^/]/.test(location.hash)) return;
-  setToken(location.hash.slice(1));
-  needsLogin = false;
-  history.replaceState(null, "", "#/cluster");
+  if (!/^#[^/]/.test(location.hash)) return false;
+  const token = location.hash.slice(1);
+  history.replaceState(null, "", location.pathname);
+  restartWith(token);
+  return true;
 }
 
 /** The pages that this user can see, the default one first. */
@@ -101,14 +105,10 @@ async function refresh() {
     if (![401, 403, 429].includes(error.status)) return showDisconnected(error);
     // Without a token, 401 only means that the user has not signed in yet.
     const message = hasToken() || error.status !== 401 ? error.message : "";
-    setToken(null);
-    return showLogin(message);
+    return hasToken() || overview ? restartWith(null, message) : showLogin(message);
   }
   byId("disconnected").hidden = true;
-  if (hasToken() && overview.anonymous) {
-    setToken(null);
-    return showLogin("This is not the admin token of this node.");
-  }
+  if (hasToken() && overview.anonymous) return restartWith(null, "This is not the admin token of this node.");
   render();
 }
 
@@ -133,24 +133,25 @@ byId("theme").addEventListener("click", () => {
 });
 byId("login").addEventListener("submit", (event) => {
   event.preventDefault();
-  setToken(byId("token").value.trim());
-  byId("token").value = "";
-  [needsLogin, overview] = [false, null];
-  refresh();
+  restartWith(byId("token").value.trim());
 });
-byId("session").addEventListener("click", () => {
-  if (!hasToken()) return showLogin("");
-  sessionStorage.clear();
-  // Reloading discards the results that the previous user has read.
-  location.reload();
-});
+byId("session").addEventListener("click", () => (hasToken() ? restartWith(null) : showLogin("")));
 for (const id of ["filter", "user-filter"]) byId(id).addEventListener("input", render);
 addEventListener("hashchange", () => {
-  adoptTokenFromLink();
+  if (adoptTokenFromLink()) return;
   byId("message").hidden = true;
   render();
 });
+// The Back button can bring back a whole document, with what an earlier user of this tab has seen.
+addEventListener("pageshow", ({ persisted }) => {
+  if (!persisted) return;
+  document.body.hidden = true;
+  location.reload();
+});
 
 applyTheme();
-adoptTokenFromLink();
-poll();
+if (!adoptTokenFromLink()) {
+  const notice = takeNotice();
+  if (notice) showLogin(notice);
+  poll();
+}

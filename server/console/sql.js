@@ -113,11 +113,15 @@ async function run() {
   }
 }
 
-/** Exports as RFC 4180 CSV. NULL is an empty field, and an empty string a quoted one. */
+/**
+ * Exports as RFC 4180 CSV. NULL is an empty field, and an empty string a quoted one. Text that a spreadsheet may
+ * evaluate gets a leading apostrophe, as in the shell. In some locales, a semicolon or a tab starts a new cell too.
+ */
 function exportCsv() {
   const field = (value) => {
-    const text = valueText(value);
-    return value === "" || /[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
+    const isFormula = typeof value === "string" && /^\s*[=+\-@＝＋－＠]/.test(value);
+    const text = (isFormula ? "'" : "") + valueText(value);
+    return value === "" || /[",;\t\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
   };
   const lines = [result.columns, ...result.rows].map((row) => `${row.map(field).join(",")}\r\n`);
   save(new Blob(lines, { type: "text/csv" }), `${target.database}.csv`);

@@ -65,7 +65,7 @@ try {
   await page.getByLabel("Token").fill("quorate_wrong");
   await page.keyboard.press("Enter");
   await see("#login-error", "authentication failed");
-  await page.getByLabel("Token").fill(adminToken);
+  await page.getByLabel("Token", { exact: true }).fill(adminToken);
   await page.keyboard.press("Enter");
   await see("#summary", "3 of 3");
   await see("#summary", "1 failure");
@@ -94,6 +94,9 @@ try {
   assert.equal(await download(() => press("Export CSV")),
     `id,<u>body</u>\r\n1,x'00ff'\r\n2,\r\n9007199254740993,"${MARKUP.replaceAll('"', '""')}"\r\n`);
   await screenshot("sql");
+  await run(`SELECT '=1+1' AS "@name", -1 AS number, ' -1' AS text, 'a;=1' AS other`);
+  await see("#result td", "=1+1");
+  assert.equal(await download(() => press("Export CSV")), `'@name,number,text,other\r\n'=1+1,-1,' -1,"a;=1"\r\n`);
   await run("CREATE VIRTUAL TABLE search USING fts5(body)");
   await see("#schema summary", "search");
   assert.equal(await page.locator("#schema summary", { hasText: "search" }).count(), 1, "shadow tables are hidden");
@@ -245,9 +248,36 @@ try {
   await press("Confirm");
   await see("#message.good", "Changed the settings");
 
+  // Nothing of a user remains after its access has ended, or after a link has signed in another.
+  for (const ending of ["revoked", "link"]) {
+    const body = JSON.stringify({ name: ending });
+    const former = await (await fetch(`${url}admin/users/root/tokens`, { method: "POST", headers: asAdmin, body })).json();
+    await page.goto(`${url}#${former.token}`);
+    await see("#identity", "root (admin)");
+    await open("SQL");
+    await run("SELECT 'confidential'");
+    await see("#result td", "confidential");
+    await open("Users");
+    await press("New token for shop");
+    await press("Confirm");
+    const made = await page.locator("#message code").textContent();
+    if (ending === "link") {
+      await page.goto(`${url}#${readerToken}`);
+    } else {
+      await fetch(`${url}admin/users/root/tokens/${ending}`, { method: "DELETE", headers: asAdmin });
+      await see("#login-error", "authentication failed");
+      await screenshot("signed-out");
+      await page.getByLabel("Token", { exact: true }).fill(readerToken);
+      await page.keyboard.press("Enter");
+    }
+    await see("#identity", "(reader)");
+    const kept = await page.content() + await editor.textContent() + await page.evaluate(() => JSON.stringify(sessionStorage));
+    for (const secret of ["confidential", made, former.token]) assert.ok(!kept.includes(secret), `${secret} after ${ending}`);
+  }
+
   // A link signs in, and the token leaves the address bar. A reader can only read.
   await press("Sign out");
-  await page.getByLabel("Token").waitFor();
+  await page.getByLabel("Token", { exact: true }).waitFor();
   await page.goto(`${url}#${readerToken}`);
   await see("#identity", "(reader)");
   assert.ok(!page.url().includes(readerToken));
