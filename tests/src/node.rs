@@ -95,6 +95,8 @@ impl Node {
         command.args(words);
         command.args(["start", "--name", &self.name, "--data"]).arg(&self.data);
         command.args(&self.flags).args(extra_flags);
+        // The nodes of a lab share a generated password, which stays out of the developer's home.
+        command.envs(self.log.parent().map(|lab| ("HOME", lab)));
         command.envs(self.temp.iter().map(|temp| ("SQLITE_TMPDIR", temp)));
         let errors = log.try_clone().expect("a second handle");
         command.stdin(Stdio::null()).stdout(log).stderr(errors);

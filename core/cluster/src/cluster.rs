@@ -19,7 +19,6 @@ use crate::health::Health;
 use crate::history::LOST_WRITES_GAP;
 use crate::ids::{Index, LinkId, LogId, NodeId, PersistId};
 use crate::lifecycle::{self, Lifecycle};
-use crate::peers::admission;
 use crate::peers::dialer::Dialer;
 use crate::peers::duplicate_id::DuplicateLinks;
 use crate::peers::failure_detector::FailureDetector;
@@ -380,7 +379,6 @@ impl Cluster {
             self.node.notify(Notice::ServerLeaving);
         }
         self.node.schedule.dial_at(self.node.now);
-        admission::report_untrusted(&mut self.node.context(), link);
         let action = self.lifecycle.on_peer_info(&self.node.view(), info);
         self.carry_out(host, action);
         if !self.is_stopped() {

@@ -63,10 +63,6 @@ impl HostRules for Secret {
     fn can_read(&self, config: &Configuration) -> bool {
         config.host_state.is_none() || Self::of(config).is_some()
     }
-
-    fn restricts_access(&self, config: &Configuration) -> bool {
-        config.host_state.is_some()
-    }
 }
 
 impl ConfigCommand {

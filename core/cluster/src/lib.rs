@@ -85,7 +85,6 @@ pub use health::{Fitness, Stall, Usage};
 pub use host::{HostInput, Shared};
 pub use identity::LocalIdentity;
 pub use lifecycle::state::{State, Transition};
-pub use peers::admission::is_untrusted;
 pub use peers::links::{Link, Links};
 pub use peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use peers::status::PeerStatus;

@@ -93,10 +93,6 @@ impl HostRules for QuorateRules {
             && config.databases.values().all(|database| can_read_database(database))
             && reserved.all(|database| can_read_settings(&database.rules.settings))
     }
-
-    fn restricts_access(&self, config: &Configuration) -> bool {
-        !HostState::of(config).users.is_empty()
-    }
 }
 
 fn transition(

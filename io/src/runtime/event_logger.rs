@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use quorate_core::ClusterEvent;
 use quorate_core::configuration::{
-    Absorption, Configuration, Impairment, Registration, Rejection, Role, Server, ServerStatus,
+    Absorption, Configuration, Impairment, Registration, Role, Server, ServerStatus,
 };
 use quorate_core::node::{ConditionReport, Severity};
 use quorate_core::shard::{CopyHash, Verdict};
@@ -48,12 +48,6 @@ impl EventLogger {
                 self.log_coordinator(*node, term.0)
             }
             Event::Cluster(ClusterEvent::Refused { peer }) => self.auth_failure(*peer),
-            Event::Cluster(ClusterEvent::PeerNotAdmitted { peer }) => {
-                if self.auth_failure.should_log(peer.ip(), Instant::now()).is_some() {
-                    let reason = wording::rejection(&Rejection::DefaultPassword);
-                    warn!(%peer, %reason, "node not admitted");
-                }
-            }
             Event::Cluster(ClusterEvent::JoinRefused(rejection)) => {
                 warn!(reason = %wording::rejection(rejection), "join request rejected; retrying");
             }
@@ -164,7 +158,8 @@ impl EventLogger {
                 %peer,
                 not_logged,
                 "peer authentication failed: group name, password or encryption settings differ; \
-                 make them equal on both nodes"
+                 make them equal on both nodes. To join nodes that were started without a \
+                 password, pass a copy of their user's ~/.quorate/password with --password-file"
             );
         }
     }

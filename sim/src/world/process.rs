@@ -202,7 +202,7 @@ impl World {
             release: self.release_of(host),
             name: host_state.plan.name.clone(),
             group: host_state.plan.credentials.group_name(),
-            default_password: false,
+            generated_password: false,
             addresses: self.addresses(host, initial_address),
             use_announce_source_ip: host_state.plan.address_knowledge
                 != AddressKnowledge::Configured,

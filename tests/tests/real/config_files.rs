@@ -23,7 +23,7 @@ fn orientdb_default_files_load_unchanged() {
     let view = lab.start(&mut nodes);
     assert!(view.servers.iter().all(|s| s.role == "master" && s.registration == "static"));
     assert!(view.warnings.iter().any(|w| w.starts_with("PASSWORD")), "{:?}", view.warnings);
-    assert!(nodes[0].log().contains("default one, which everyone knows"));
+    assert!(nodes[0].log().contains("a cluster password that everyone knows"));
 }
 
 /// Invalid files, each with the fragments that its error must contain: the line, the element, the

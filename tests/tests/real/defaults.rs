@@ -1,4 +1,4 @@
-//! Safe defaults: loopback without a password, admission with the default one, and changing it.
+//! Safe defaults: loopback without a password, and changing the password.
 
 use std::path::Path;
 use std::time::Duration;
@@ -66,11 +66,8 @@ fn a_second_password_lets_the_cluster_change_it_without_losing_its_quorum() {
     let mut outdated = default_node(&lab, 4, 3);
     outdated.start_with(&["--password-file", &lab.file("old", "old secret\n")]);
     lab.wait_until(&outdated, "is rejected", |view| !view.refused.is_empty());
-    for (content, problem) in [("a\nb\nc\n", "expected one"), ("a\nquorate\n", "public default")] {
-        let flags =
-            ["--data", &lab.path_string("unused"), "--password-file", &lab.file("bad", content)];
-        lab.run(1, &[&["start"], &flags[..]].concat()).assert(2, &[problem]);
-    }
+    let (data, file) = (lab.path_string("unused"), lab.file("bad", "a\nb\nc\n"));
+    lab.run(1, &["start", "--data", &data, "--password-file", &file]).assert(2, &["expected one"]);
 }
 
 #[test]
@@ -111,33 +108,6 @@ fn loopback_ports_are_found_through_each_other_although_they_are_not_published()
             assert!(output.contains("42"), "{output}");
         }
     }
-}
-
-#[test]
-fn users_and_the_default_password_keep_other_hosts_out_until_a_password_is_set() {
-    let lab = Lab::bridged(2);
-    let config = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../io/src/config/testdata/orientdb-2.2-hazelcast.xml"
-    );
-    let mut nodes = [(1, 1), (2, 1), (3, 2)]
-        .map(|(number, host)| default_node(&lab, number, host).with(["--config", config]));
-    nodes[0].start();
-    lab.await_cluster(&nodes[..1]);
-    nodes[0].run_ok(&["user", "add", "ada", "--role", "admin"]);
-    nodes[1].start();
-    lab.await_cluster(&nodes[..2]);
-    nodes[2].start();
-    lab.wait_until(&nodes[2], "reports why it cannot join", |view| {
-        view.join_refused.as_ref().is_some_and(|reason| reason.contains("default password"))
-    });
-    nodes[0].await_log("node not admitted", Duration::from_secs(30));
-    lab.await_cluster(&nodes[..2]);
-
-    let password = lab.file("password", "secret\n");
-    nodes.iter_mut().for_each(Node::kill);
-    nodes.iter_mut().for_each(|node| node.start_with(&["--password-file", &password]));
-    lab.await_cluster(&nodes);
 }
 
 #[test]

@@ -30,9 +30,6 @@ pub enum Event {
     Refused { peer: SocketAddr },
     /// The cluster rejected this node's join request. The node keeps retrying.
     JoinRefused(Rejection),
-    /// The node on another machine that advertises the address `peer` is not admitted: see
-    /// [`Rejection::DefaultPassword`].
-    PeerNotAdmitted { peer: SocketAddr },
     /// The quorum was lost. Emitted again when the set of missing voters changes.
     NoQuorum(NoQuorum),
     /// The quorum was restored.

@@ -17,8 +17,9 @@ pub struct ClusterOptions {
     pub release: Release,
     /// The name that, with the password, determines which nodes form a cluster.
     pub group: String,
-    /// Whether the cluster password is the public default, which authenticates no peer.
-    pub default_password: bool,
+    /// Whether the password was made up for this node's owner, who has named none. A node that
+    /// rejects it then belongs to somebody else, and does not keep this one from bootstrapping.
+    pub generated_password: bool,
     /// The advertised addresses; [`Input::AddressesChanged`](super::Input::AddressesChanged)
     /// replaces them.
     pub addresses: Addresses,
@@ -57,7 +58,7 @@ impl ClusterOptions {
             name: None,
             release: Release::CURRENT,
             group: group.to_owned(),
-            default_password: false,
+            generated_password: false,
             addresses: Addresses::of_node(node),
             use_announce_source_ip: false,
             seeds: Vec::new(),

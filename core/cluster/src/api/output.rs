@@ -89,10 +89,7 @@ pub enum CommandError {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum MergeError {
     /// The target cluster or its coordinator is unreachable.
-    #[error(
-        "the other cluster is unreachable, has no quorum, or is excluded by the default cluster \
-         password"
-    )]
+    #[error("the other cluster is unreachable or has no quorum")]
     Unreachable,
     /// The target would itself dissolve into this cluster.
     #[error("the other cluster has no databases; run the command there instead")]

@@ -64,13 +64,6 @@ pub trait HostRules: std::fmt::Debug + Sync {
     fn can_read(&self, _config: &Configuration) -> bool {
         true
     }
-
-    /// Whether the host restricts who may see its data. If the group's password is the public
-    /// default, the cluster then admits no new node from another machine, because a member sees
-    /// everything.
-    fn restricts_access(&self, _config: &Configuration) -> bool {
-        false
-    }
 }
 
 /// A host that keeps nothing in the configuration.

@@ -266,6 +266,7 @@ pub enum Rejection {
     )]
     RecordedAsDissolved,
     /// A node on another host asked to join a cluster that has users and the default password.
+    /// Only a coordinator of release 0.3.0 sends this.
     #[error(
         "the cluster has users but still uses the public default password, so it admits no new \
          node from another host"

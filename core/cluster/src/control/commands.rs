@@ -12,7 +12,6 @@ use crate::configuration::ConfigCommand::Join;
 use crate::configuration::{self, Applied, ConfigCommand, OperatorChange, Rejection, RemoveReason};
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::lifecycle::{self};
-use crate::peers::admission;
 use crate::wire::{CoordinatorRequest, CoordinatorResponse, Packet, PeerInfo};
 use crate::{Cluster, Command, CommandError, Replicas, State, Transition, View};
 
@@ -163,9 +162,6 @@ impl Cluster {
         if !self.node.view().is_coordinator() {
             let coordinator = self.node.view().known_coordinator();
             return self.respond(waiter, CoordinatorResponse::NotCoordinator { coordinator });
-        }
-        if !admission::admits(&self.node.view(), link, &request) {
-            return self.respond(waiter, CoordinatorResponse::Refused(Rejection::DefaultPassword));
         }
         self.on_request(host, from, waiter, request);
     }

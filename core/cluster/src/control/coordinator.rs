@@ -47,7 +47,7 @@
 //!
 //! | Cause | Decided in | Checked before `apply` by |
 //! |---|---|---|
-//! | A node requests it | `Cluster::serve_request` | `admission`, `request_checks` |
+//! | A node requests it | `Cluster::serve_request` | `request_checks` |
 //! | A removed node is the coordinator | `JoinState::request_join` | Nothing |
 //! | It bootstraps the cluster | `Discovery::maybe_bootstrap` | Nothing |
 //! | A recovery finds it running | The host, which applies `Join` and then `Recover` | The host |

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use super::LifecycleContext;
 use super::search::{has_sought, ignores};
 use crate::configuration::{Absorption, Rejection};
-use crate::ids::{ClusterId, ConfigVersion, LinkId, NodeId};
+use crate::ids::{ClusterId, ConfigVersion, NodeId};
 use crate::version::ClusterVersion;
 use crate::wire::PeerInfo;
 
@@ -98,23 +98,15 @@ pub(super) fn absorption_of(cx: &LifecycleContext, cluster: ClusterId) -> Option
 
 /// The other clusters that this one may merge with.
 pub(super) fn remote_clusters(cx: &LifecycleContext) -> RemoteClusters {
-    let mut others = trusted_clusters(cx);
+    let mut others = clusters_on_links(cx);
     others.retain(|_, other| version_conflict(cx, other).is_none());
     others
 }
 
-/// The other clusters whose nodes pass admission control, even with a [`version_conflict`].
-pub(super) fn trusted_clusters(cx: &LifecycleContext) -> RemoteClusters {
-    clusters_on_links(cx, |link| !crate::is_untrusted(&cx.view(), link))
-}
-
-/// The other clusters that are reported on the links for which `uses` holds.
-pub(super) fn clusters_on_links(
-    cx: &LifecycleContext,
-    uses: impl Fn(LinkId) -> bool,
-) -> RemoteClusters {
+/// The other clusters that peers report, even with a [`version_conflict`].
+pub(super) fn clusters_on_links(cx: &LifecycleContext) -> RemoteClusters {
     let mut others = RemoteClusters::new();
-    for (_, info) in cx.links.peers().into_values().filter(|(link, _)| uses(*link)) {
+    for (_, info) in cx.links.peers().into_values() {
         // A member that has applied no configuration yet would make its cluster look empty.
         if let Some(cluster) = info.cluster
             && info.cluster != cx.identity.cluster

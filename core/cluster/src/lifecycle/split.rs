@@ -30,7 +30,7 @@ pub(super) fn update(splits: &mut Splits, cx: &mut LifecycleContext, import: &Im
     // know which import it waits for.
     // Test: `split_that_only_a_reservation_causes_names_the_import`.
     let awaited_import = if config.databases.is_empty() { config.pending_import() } else { None };
-    for other in clusters_on_links(cx, |_| true).values() {
+    for other in clusters_on_links(cx).values() {
         // Only the source of an import learns of its rejection, and passes that on to the target.
         // Test: `name_conflict_prevents_the_merge_and_is_reported_on_both_sides`.
         let mut members = cx.links.infos().filter(|info| info.cluster == Some(other.cluster));

@@ -1,4 +1,4 @@
-//! Connections to other nodes: dialing, admission, liveness and identity checks.
+//! Connections to other nodes: dialing, liveness and identity checks.
 //!
 //! The `dialer` decides where to connect, and the driver authenticates the connection. The
 //! `handshake` then makes it one of the usable `links`, once the `rollback_check` has compared the
@@ -6,7 +6,6 @@
 //! this node's own id goes to `duplicate_id` instead. From then on, `status` says whether the link
 //! works, and the `failure_detector` when the peer was last heard.
 
-pub(crate) mod admission;
 pub(crate) mod dialer;
 pub(crate) mod duplicate_id;
 pub(crate) mod failure_detector;

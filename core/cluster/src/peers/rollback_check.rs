@@ -41,7 +41,6 @@
 //!   marks are recorded only where a process may have promised something, or to remove a copy that
 //!   has taken the original's place, and never from a refused link.
 
-use super::admission;
 use super::links::{Link, Refusal};
 use crate::history::{History, LogConflict, WriteMark};
 use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId};
@@ -168,7 +167,7 @@ impl Cluster {
 
     /// Handles the marks that the peer on link `id` knows, of this node and of others.
     pub(crate) fn on_witnessed(&mut self, host: &dyn Replicas, id: LinkId, news: &[WitnessReport]) {
-        let (me, is_trusted) = (self.id(), !admission::is_untrusted(&self.node.view(), id));
+        let me = self.id();
         let Some(link) = self.node.links.all.get_mut(&id) else { return };
         let refusal = link.refusal;
         let history = self.node.identity.history(self.persist.synced());
@@ -187,9 +186,9 @@ impl Cluster {
             sometimes!(StaleDirectory);
             return self.stop(StopReason::StaleDisk(reason));
         }
-        // A refused peer may have marks from the other side of a split, and an untrusted one could
-        // invent them. Either could stop healthy servers if this node passed them on.
-        if refusal.is_some() || !is_trusted {
+        // A refused peer may have marks from the other side of a split, which could stop healthy
+        // servers if this node passed them on.
+        if refusal.is_some() {
             return;
         }
         let others = || news.iter().filter(|report| report.node != me);
@@ -211,12 +210,11 @@ impl Cluster {
     pub(crate) fn on_conflict(&mut self, id: LinkId, log: LogId, index: Index) {
         let cx = &self.node.view();
         let Some(link @ Link { hello: Some(hello), .. }) = cx.links.all.get(&id) else { return };
-        // The record alarms the operator, so it needs a trusted peer of this cluster. An outdated
+        // The record alarms the operator, so it needs an accepted peer of this cluster. An outdated
         // directory does not speak for its server, which may be running elsewhere.
         if let Some(cluster) = cx.identity.cluster
             && hello.committed.is_none_or(|theirs| theirs.cluster == cluster)
             && link.refusal.is_none()
-            && !admission::is_untrusted(cx, id)
         {
             sometimes!(CommittedEntriesConflict);
             let conflict = LogConflict { cluster, server: hello.name.clone(), log, index };

@@ -128,18 +128,6 @@ pub(super) fn status_of(world: &World, at: usize, server: usize) -> Option<Serve
     world.config(at).servers.get(&id).map(|s| s.status)
 }
 
-/// One stopped, dynamic node with the default password on each of `hosts`.
-pub(super) fn on_hosts(hosts: &[u8]) -> World {
-    let mut world = World::new();
-    for (number, host) in hosts.iter().enumerate() {
-        world.add(&format!("n{number}"), dynamic());
-        let config = &mut world[number].config;
-        config.addresses.node.set_ip([10, 0, 0, *host].into());
-        config.default_password = true;
-    }
-    world
-}
-
 #[track_caller]
 pub(super) fn start_members(world: &mut World, nodes: &[usize], expected_members: &[usize]) {
     nodes.iter().for_each(|node| world.start(*node));

@@ -339,6 +339,21 @@ fn wrong_password_is_refused_without_affecting_the_cluster() {
 }
 
 #[test]
+fn refused_node_with_a_generated_password_forms_its_own_cluster() {
+    let mut world = cluster(2, &Defaults::default());
+    let version = world.config(0).version;
+    world.add("neighbour", Defaults::default());
+    world[2].password = "generated";
+    world[2].config.generated_password = true;
+    world.start(2);
+    world.run(SECOND * 5);
+    assert_eq!(world.config(2).servers.len(), 1);
+    assert_ne!(world.node(2).cluster_id(), world.node(0).cluster_id());
+    assert!(!world.node(2).diagnostics(&()).refused_addresses.is_empty());
+    assert_eq!(world.config(0).version, version);
+}
+
+#[test]
 fn two_empty_clusters_of_one_group_merge() {
     let mut world = machines(4, &Defaults::default());
     world.partition(&[0, 1], &[2, 3]);

@@ -10,7 +10,6 @@ macro_rules! assert_matches {
     };
 }
 
-mod admission;
 mod discovery;
 mod duplicate_id;
 mod failures;

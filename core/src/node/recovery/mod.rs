@@ -17,7 +17,7 @@ pub(super) mod surveys;
 use std::collections::BTreeMap;
 
 use quorate_cluster::HostInput;
-use quorate_cluster::{Cluster, is_untrusted, unapplied_commands};
+use quorate_cluster::{Cluster, unapplied_commands};
 use rand_core::Rng as _;
 
 use self::surveys::{Purpose, Reports};
@@ -36,9 +36,11 @@ use crate::wire::{COPIES_MAX, Packet};
 /// The connected nodes of this cluster. That includes those that are no longer servers, because
 /// they may still have copies.
 fn fellows(cx: &View) -> BTreeMap<NodeId, LinkId> {
-    let peers = cx.links.peers().into_iter().filter(|(_, (link, info))| {
-        info.cluster.is_some() && info.cluster == cx.identity.cluster && !is_untrusted(cx, *link)
-    });
+    let peers = cx
+        .links
+        .peers()
+        .into_iter()
+        .filter(|(_, (_, info))| info.cluster.is_some() && info.cluster == cx.identity.cluster);
     peers.map(|(node, (link, _))| (node, link)).collect()
 }
 

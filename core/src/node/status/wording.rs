@@ -160,7 +160,10 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                      those of a node at {}",
                     named.join(", ")
                 ),
-                "Make them equal; the nodes keep trying".to_owned(),
+                "If they belong to one cluster, make them equal; the nodes keep trying. To join \
+                 nodes that were started without a password, pass a copy of their user's \
+                 ~/.quorate/password with --password-file"
+                    .to_owned(),
             )
         }
         Cause::ServerUnreachable { from } => (

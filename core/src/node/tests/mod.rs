@@ -11,7 +11,6 @@ macro_rules! assert_matches {
 }
 
 mod activity;
-mod admission;
 mod backups;
 mod barrier;
 mod clients;

@@ -127,7 +127,7 @@ impl Advertise {
         }
         match self.node().filter(|node| confined && !node.ip.is_loopback()) {
             Some(node) => Err(Failure::Usage(format!(
-                "--advertise {}: without a cluster password the node listens on 127.0.0.1 only. \
+                "--advertise {}: without --password-file the node listens on 127.0.0.1 only. \
                  The node was not started; add --password-file",
                 node.ip
             ))),

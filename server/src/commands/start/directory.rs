@@ -60,6 +60,8 @@ pub(crate) fn switch_to_owner(data: &Path) -> Result<(), Failure> {
     };
     let mut command = Command::new(program);
     command.arg0(args.next().unwrap_or_else(|| "quorate".into())).args(args);
+    // The generated password is in the home directory of the owner, not in that of root.
+    command.env_remove("HOME");
     let error = command.uid(user).gid(owner.gid()).exec();
     Err(Failure::Refused(format!(
         "{shown} is owned by user {user}, but switching to that user failed ({error}); run the \

@@ -1,6 +1,7 @@
-//! The loopback default: without a cluster password, a node stays on this machine.
+//! The loopback default: unless the operator names a password or an address, a node stays on this machine.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::path::Path;
 
 use quorate_core::NodeId;
 use quorate_core::configuration::Configuration;
@@ -12,15 +13,15 @@ use super::Start;
 use crate::exit::Failure;
 
 /// Whether the operator gave no password, no configuration file and no bind address.
-pub(super) fn applies(args: &Start, settings: &Settings) -> bool {
-    settings.password_is_public() && args.config.is_none() && args.bind.is_none()
+pub(super) fn applies(args: &Start) -> bool {
+    args.password_file.is_none() && args.config.is_none() && args.bind.is_none()
 }
 
 /// Refuses `--join` and `--discover` unless they lead only to loopback addresses.
 ///
 /// # Errors
-/// [`Failure::Usage`] with the flag that is missing.
-pub(super) fn check_discovery(settings: &Settings) -> Result<(), Failure> {
+/// [`Failure::Usage`] with the flag that is missing, and the `generated` file that it can name.
+pub(super) fn check_discovery(settings: &Settings, generated: &Path) -> Result<(), Failure> {
     let listed = settings.members.as_ref().and_then(|members| members.expand().ok());
     let lists_other_hosts = listed.is_some_and(|listed| {
         listed.addresses.iter().any(|address| !address.ip().is_loopback())
@@ -29,18 +30,19 @@ pub(super) fn check_discovery(settings: &Settings) -> Result<(), Failure> {
     if !lists_other_hosts && settings.providers.is_empty() {
         return Ok(());
     }
-    Err(Failure::usage(
-        "--join and --discover cannot reach other hosts without a cluster password; the node was \
-         not started. Start every node with the same --password-file FILE",
-    ))
+    Err(Failure::Usage(format!(
+        "--join and --discover cannot reach other hosts without --password-file; the node was not \
+         started. Start every node with the same one, such as a copy of the first machine's {}",
+        generated.display()
+    )))
 }
 
 /// Confines links and multicast discovery to the loopback interface.
 pub(super) fn confine(net: &mut NetConfig) {
     net.bind = Ipv4Addr::LOCALHOST.into();
     info!(
-        "no cluster password is set, so only nodes on this machine can join (127.0.0.1); to span \
-         machines, start every node with the same --password-file FILE"
+        "only this user's nodes on this machine can join (127.0.0.1); to span machines, start every \
+         node with the same --password-file FILE"
     );
 }
 
@@ -63,10 +65,10 @@ pub(super) fn check_members(cluster: &Configuration, me: NodeId) -> Result<(), F
         return Ok(());
     }
     Err(Failure::Usage(format!(
-        "this node's cluster has members on other hosts ({}), but without a cluster password a \
+        "this node's cluster has members on other hosts ({}), but without --password-file a \
          node stays on 127.0.0.1. The node was not started and its data is unchanged. Pass the \
-         cluster's password with --password-file. If the cluster has none yet, add `--bind ::` \
-         (QUORATE_BIND=::) to listen on all interfaces with the public default password",
+         cluster's password with --password-file. If the nodes share a generated one, add \
+         `--bind ::` (QUORATE_BIND=::) to listen on all interfaces",
         remote.join(", ")
     )))
 }

@@ -7,6 +7,7 @@ mod directory;
 mod discovery;
 mod local_reads;
 mod loopback;
+mod password;
 mod ports;
 mod replaced;
 mod setup;
@@ -89,6 +90,7 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
         exit_with_parent(parent)?;
     }
     let _logging = logging::start(&args.log)?;
+    crate::cli::check_variables("start")?;
     raise_open_files();
     args.request_size.apply();
     if let Some(megabytes) = args.sql_memory {

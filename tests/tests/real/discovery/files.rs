@@ -32,11 +32,12 @@ fn interfaces_may_name_the_loopback_address() {
 #[test]
 fn a_file_without_join_uses_multicast() {
     let lab = Lab::bridged(2);
-    let group = "<group><name>quorate</name><password>quorate</password></group>";
+    let group = "<group><name>orientdb</name><password>orientdb</password></group>";
     let multicast = "<network><join><multicast enabled='true'>\
         <multicast-group>235.1.1.1</multicast-group><multicast-port>2434</multicast-port>\
         </multicast></join></network>";
-    lab.await_cluster(&[start(&lab, "a", 1, group), start(&lab, "b", 2, multicast)]);
+    lab.await_cluster(&[start(&lab, "a", 1, group), start(&lab, "b", 2, group)]);
+    lab.await_cluster(&[start(&lab, "e", 1, ""), start(&lab, "f", 2, multicast)]);
     let encryption = "<network><symmetric-encryption enabled='true'/></network>";
     lab.await_cluster(&[start(&lab, "c", 1, encryption), start(&lab, "d", 2, encryption)]);
 }

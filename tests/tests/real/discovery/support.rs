@@ -59,7 +59,7 @@ pub(super) fn launcher(lab: &Lab, variables: &[String]) -> Vec<String> {
     }
     let script = format!(
         "mount -n --bind {resolv:?} /etc/resolv.conf && mount -n --bind {run:?} /var/run && \
-         exec env -i \"$@\""
+         exec env -i HOME=\"$HOME\" \"$@\""
     );
     [&["sh", "-c", &script, "sh"].map(str::to_owned), variables].concat()
 }

@@ -30,7 +30,7 @@ mod policy;
 mod resolver;
 
 use super::import::is_sole_member;
-use super::remote::{RemoteCluster, RemoteClusters, trusted_clusters, version_conflict};
+use super::remote::{RemoteCluster, RemoteClusters, clusters_on_links, version_conflict};
 use super::{Action, LifecycleContext};
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, CopyStatus, CopyUpdate, OperatorChange, Rejection,
@@ -58,7 +58,7 @@ impl Resolver {
         if cx.cluster_config.is_none() || cx.state() == State::Leaving {
             return Err(not_member);
         }
-        let other = trusted_clusters(cx).remove(&into).ok_or(MergeError::Unreachable)?;
+        let other = clusters_on_links(cx).remove(&into).ok_or(MergeError::Unreachable)?;
         other.coordinator.ok_or(MergeError::Unreachable)?;
         if let Some(no_quorum) = no_quorum.filter(|quorum| !quorum.missing.is_empty()) {
             return Err(CommandError::NoQuorum(no_quorum));
@@ -104,7 +104,6 @@ impl Resolver {
         let Some(cluster) = cx.links.info(from).and_then(|info| info.cluster) else { return };
         let (now, is_coordinator) = (cx.now, cx.view().is_coordinator());
         match message {
-            _ if crate::is_untrusted(&cx.view(), link) => {}
             // Without a coordinator, this node's configuration may be arbitrarily old.
             MergeMessage::Inspect { .. } if cx.view().known_coordinator().is_none() => {}
             MergeMessage::Inspect { id, names, check_rows, outlines } => {
