@@ -8,9 +8,8 @@ COPY --chown=10001:10001 volume /backups
 USER 10001:10001
 ENV PATH=/usr/bin
 ENV QUORATE_DATA=/var/lib/quorate/data
-ENV QUORATE_HTTP=0.0.0.0:2480
-ENV QUORATE_CLIENT=0.0.0.0:2424
 VOLUME /var/lib/quorate
+# The HTTP and client ports stay on loopback until QUORATE_HTTP and QUORATE_CLIENT open them, with TLS.
 EXPOSE 2424 2434 2480
 HEALTHCHECK --interval=5s --start-period=60s CMD ["quorate", "status", "--wait=1"]
 ENTRYPOINT ["quorate"]

@@ -10,7 +10,6 @@ import yaml
 
 
 def mount_secret(secret, source, group):
-    assert source["secretName"] == secret["metadata"]["name"]
     directory = Path(source["secretName"]).absolute()
     directory.mkdir(exist_ok=True)
     for key, value in secret["data"].items():
@@ -20,8 +19,8 @@ def mount_secret(secret, source, group):
     return {"path": str(directory)}
 
 
-objects = {it["kind"]: it for it in yaml.safe_load_all(sys.stdin) if it}
-stateful_set = objects["StatefulSet"]
+objects = {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(sys.stdin) if it}
+stateful_set = objects["StatefulSet", "db"]
 output = []
 for ordinal in range(stateful_set["spec"]["replicas"]):
     pod = {"apiVersion": "v1", "kind": "Pod", **copy.deepcopy(stateful_set["spec"]["template"])}
@@ -29,7 +28,8 @@ for ordinal in range(stateful_set["spec"]["replicas"]):
     for volume in pod["spec"]["volumes"]:
         if "secret" in volume:
             group = pod["spec"]["securityContext"]["fsGroup"]
-            volume["hostPath"] = mount_secret(objects["Secret"], volume.pop("secret"), group)
+            source = volume.pop("secret")
+            volume["hostPath"] = mount_secret(objects["Secret", source["secretName"]], source, group)
         elif "emptyDir" in volume:
             del volume["emptyDir"]
             volume["persistentVolumeClaim"] = {"claimName": f"{volume['name']}-{name}"}

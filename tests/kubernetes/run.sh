@@ -100,8 +100,9 @@ prepare_workstation() {
 
 test_installation() {
     page Installation 2
-    page TLS
     publish_service
+    eventually prints demo "$QUORATE_BIN" db list --url quorate://db --tls-ca db-ca.crt --token-file admin.token
+    page TLS
     local address
     for address in quorate://db https://db:2480; do
         eventually prints demo "$QUORATE_BIN" db list --url $address --tls-ca ca.crt --token-file admin.token

@@ -26,9 +26,15 @@ password: ""
 # Name of a Secret with the key `password`.
 existingSecret: ""
 
-# Name of a kubernetes.io/tls Secret. Enables TLS on the HTTP and client ports. The certificate needs
-# the names by which clients know the Service, such as `db` and `db.default.svc`, and none for the pods.
+# The HTTP and client ports use TLS. By default, a certificate for ten years is generated at install
+# time and kept across upgrades; clients trust `ca.crt` in the Secret RELEASE-certificate. To use your
+# own, name a kubernetes.io/tls Secret. Tools such as `helm template` must do so, because they would
+# generate another each time. The certificate needs the names by which clients know the Service, such
+# as `db` and `db.default.svc`, and none for the pods.
 tlsSecret: ""
+# Turns TLS off unless `tlsSecret` is set, for example inside a service mesh. Tokens and data then
+# cross the pod network unencrypted.
+allowPlaintext: false
 
 # Seconds for which a terminating pod keeps serving, until the Service has stopped sending it new
 # connections. At most 30.
@@ -57,7 +63,7 @@ serviceMonitor:
   labels: {}
   # Name of a Secret whose key `token` is a token of a user with the role `monitor`.
   tokenSecret: ""
-  # With `tlsSecret`: the operator's TLS settings, such as `ca` and `serverName`.
+  # The operator's TLS settings, such as `ca` and `serverName`. Needed only with `tlsSecret`.
   tlsConfig: {}
 
 networkPolicy:

@@ -20,3 +20,12 @@ namespace: {{ .Release.Namespace }}
 labels:
   {{- include "quorate.labels" . | nindent 2 }}
 {{- end }}
+
+{{/* The Secret with the certificate of the HTTP and client ports, or nothing without TLS. */}}
+{{- define "quorate.tlsSecret" -}}
+{{- if .Values.tlsSecret -}}
+{{- .Values.tlsSecret -}}
+{{- else if not .Values.allowPlaintext -}}
+{{- include "quorate.name" . }}-certificate
+{{- end -}}
+{{- end }}

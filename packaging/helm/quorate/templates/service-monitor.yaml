@@ -21,5 +21,10 @@ spec:
       {{- if .Values.tlsSecret }}
       scheme: https
       tlsConfig: {{ toJson .Values.serviceMonitor.tlsConfig }}
+      {{- else if include "quorate.tlsSecret" . }}
+      scheme: https
+      tlsConfig:
+        serverName: {{ include "quorate.name" . }}
+        ca: { secret: { name: {{ include "quorate.tlsSecret" . }}, key: ca.crt } }
       {{- end }}
 {{- end }}

@@ -1,5 +1,6 @@
 {{- $name := include "quorate.name" . }}
-{{- $scheme := empty .Values.tlsSecret | ternary "HTTP" "HTTPS" }}
+{{- $tlsSecret := include "quorate.tlsSecret" . }}
+{{- $scheme := empty $tlsSecret | ternary "HTTP" "HTTPS" }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -88,9 +89,11 @@ spec:
               {{- else }}
               {{- fail "discovery must be `kubernetes` or `dns`" }}
               {{- end }}
-            {{- if .Values.tlsSecret }}
+            {{- if $tlsSecret }}
             - { name: QUORATE_TLS_CERT, value: /etc/quorate/tls/tls.crt }
             - { name: QUORATE_TLS_KEY, value: /etc/quorate/tls/tls.key }
+            {{- else }}
+            - { name: QUORATE_ALLOW_PLAINTEXT, value: "true" }
             {{- end }}
             {{- if .Values.backup.to }}
             - { name: QUORATE_BACKUP_TO, value: {{ .Values.backup.to | quote }} }
@@ -133,7 +136,7 @@ spec:
             # A restore builds each database here.
             - { name: tmp, mountPath: /var/tmp }
             - { name: password, mountPath: /etc/quorate/cluster, readOnly: true }
-            {{- if .Values.tlsSecret }}
+            {{- if $tlsSecret }}
             - { name: tls, mountPath: /etc/quorate/tls, readOnly: true }
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
@@ -143,9 +146,9 @@ spec:
         - { name: tmp, emptyDir: {} }
         - name: password
           secret: { secretName: {{ .Values.existingSecret | default $name }}, defaultMode: 0440 }
-        {{- if .Values.tlsSecret }}
+        {{- if $tlsSecret }}
         - name: tls
-          secret: { secretName: {{ .Values.tlsSecret }}, defaultMode: 0440 }
+          secret: { secretName: {{ $tlsSecret }}, defaultMode: 0440 }
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quorate_tests::{Lab, Node, Process, eventually, holds_for};
+use quorate_tests::{CheckOutput as _, Lab, Node, Process, eventually, holds_for};
 use serde_json::{Value, json};
 
 use super::support::*;
@@ -77,6 +77,14 @@ impl<'a> ControlPlane<'a> {
         output(helm.arg(CHART).env("KUBECONFIG", "kubeconfig")).expect("the chart is installed");
     }
 
+    /// Waits until the pods that are created from now on follow the last upgrade.
+    fn await_new_template(&self) {
+        let generation = self.kubectl("get sts db -o jsonpath={.metadata.generation}");
+        self.kubectl(&format!(
+            "wait sts db --for=jsonpath={{.status.observedGeneration}}={generation}"
+        ));
+    }
+
     /// Creates a service account that may list one resource, and returns its token.
     fn token_for(&self, resource: &str) -> String {
         self.kubectl(&format!("create serviceaccount {resource}"));
@@ -134,7 +142,9 @@ impl<'a> ControlPlane<'a> {
                 // These pods have no zone.
                 Some("metadata.labels['topology.kubernetes.io/zone']") => String::new(),
                 Some(path) => text(path.split('.').fold(pod, |value, key| &value[key])).to_owned(),
-                None if name.ends_with("_FILE") => self.secret_file(pod, text(&variable["value"])),
+                None if name.ends_with("_FILE") || name.starts_with("QUORATE_TLS_") => {
+                    self.secret_file(pod, text(&variable["value"]))
+                }
                 None => text(&variable["value"]).to_owned(),
             };
             variables.push(format!("{name}={value}"));
@@ -148,8 +158,14 @@ impl<'a> ControlPlane<'a> {
         let mount = find(&pod["spec"]["containers"][0]["volumeMounts"], "mountPath", directory);
         let volume = find(&pod["spec"]["volumes"], "name", text(&mount["name"]));
         let secret = text(&volume["secret"]["secretName"]);
-        let template = format!("go-template={{{{.data.{key}|base64decode}}}}");
-        self.lab.file(key, &self.kubectl(&format!("get secret {secret} -o {template}")))
+        self.lab.file(key, &self.secret_value(secret, key))
+    }
+
+    fn secret_value(&self, secret: &str, key: &str) -> String {
+        // Arguments are split at spaces.
+        let template = format!("{{{{index .data {key:?} | base64decode}}}}");
+        let template = self.lab.file("template", &template);
+        self.kubectl(&format!("get secret {secret} -o go-template-file={template}"))
     }
 }
 
@@ -169,14 +185,15 @@ fn pod_probe(lab: &Lab, name: &str, variable: String) -> Node {
     probe(lab, name, &[in_cluster_variables(), vec![variable]].concat())
 }
 
-/// Starts the node alone on an empty volume, and deletes the volume afterwards.
-fn assert_empty_node_serves_nothing(lab: &Lab, node: &mut Node) {
+/// Starts the node alone on an empty volume, and deletes the volume afterwards. It must present a
+/// certificate of `authority`.
+fn assert_empty_node_serves_nothing(lab: &Lab, node: &mut Node, authority: &str) {
     node.start();
-    lab.await_cluster([&*node]);
-    holds_for("the node is not ready", Duration::from_secs(1), || match node.get("/readyz")? {
-        (503, _) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    let authority = lab.file("authority.crt", authority);
+    let wait = ["status", "--wait=0", "--url", "https://localhost:2480", "--tls-ca", &authority];
+    let is_waiting = || node.run(&wait).check(4, &["--expect 3"]).map(drop);
+    eventually("the node has a cluster", DEADLINE, is_waiting);
+    holds_for("the node is not ready", Duration::from_secs(1), is_waiting);
     let (code, text) = node.run(&["db", "create", "demo"]);
     assert!(code != 0 && text.contains("expect"), "{text}");
     node.kill();
@@ -226,7 +243,13 @@ fn the_helm_chart_forms_grows_and_moves_a_cluster_and_failures_are_reported() {
     kubernetes.helm_upgrade("--set networkPolicy.enabled=true");
     let mut nodes: Vec<_> = (0..4).map(|n| lab.named(&format!("db-{n}"), n + 1)).collect();
     kubernetes.run_pods(&mut nodes[..1], &addresses(1, 0));
-    assert_empty_node_serves_nothing(&lab, &mut nodes[0]);
+    let authority = kubernetes.secret_value("db-certificate", "ca.crt");
+    assert_empty_node_serves_nothing(&lab, &mut nodes[0], &authority);
+
+    // The rest of this test speaks plain HTTP.
+    kubernetes.helm_upgrade("--set allowPlaintext=true");
+    assert_eq!(kubernetes.secret_value("db-certificate", "ca.crt"), authority);
+    kubernetes.await_new_template();
 
     lifecycle(&lab, &mut nodes, |nodes, addresses| {
         if nodes[0].is_running() {
@@ -243,10 +266,7 @@ fn the_helm_chart_forms_grows_and_moves_a_cluster_and_failures_are_reported() {
     kubernetes.start_dns();
     change_addresses(&lab, &mut nodes, 2, |nodes, addresses| {
         kubernetes.helm_upgrade("--set discovery=dns");
-        let generation = kubernetes.kubectl("get sts db -o jsonpath={.metadata.generation}");
-        kubernetes.kubectl(&format!(
-            "wait sts db --for=jsonpath={{.status.observedGeneration}}={generation}"
-        ));
+        kubernetes.await_new_template();
         kubernetes.kubectl("delete pods --all --force --wait=false");
         kubernetes.run_pods(nodes, addresses);
     });
