@@ -3,12 +3,14 @@
 //! Doc comments on clap types, here and in [`crate::commands`], are the `--help` text.
 
 mod target;
+mod variables;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
 pub(crate) use self::target::{
     DATA_DEFAULT, SERVICE_DATA, SERVICE_SETTINGS, Target, default_data_dir,
 };
+pub(crate) use self::variables::check_variables;
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;

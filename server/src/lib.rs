@@ -18,6 +18,7 @@ mod http;
 mod listener;
 mod native;
 mod output;
+mod plaintext;
 mod proxy;
 mod random;
 mod request_stats;

@@ -53,6 +53,8 @@ impl Namespace {
         }
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name]).arg(program);
+        // Nobody else is on the networks of a lab.
+        command.env("QUORATE_ALLOW_PLAINTEXT", "true");
         command
     }
 

@@ -93,8 +93,8 @@
 //!   is still working on it. Dropping the call interrupts such a statement.
 //! * A result of more than 4 MiB is fetched in pages, and the timeout applies to each.
 //!   [`Client::query_stream`] reads such a result without holding all of it in memory.
-//! * A token travels no less safely than to the servers of the URL. A loopback URL without TLS leads only
-//!   to servers on this host, and so does an admin token.
+//! * Without TLS, the client uses only servers on this host, unless the URL says `tls=off`. An admin
+//!   token goes to no other host than those of the URL.
 //! * Clones of a client share connections and read positions.
 //!
 //! The logic is in `quorate_sql::client`, a pure state machine that the simulator tests under
@@ -154,6 +154,7 @@ pub use quorate_sql::copy_report::{CopyProgress, CopyState};
 pub use quorate_sql::{ConsistencyToken, RequestError};
 pub use quorate_sql::{Op, Reply, Response};
 pub use quorate_sql::{Position, SqlError, SqlErrorKind, Statement, Value};
+pub use reach::is_on_this_host;
 pub use row_stream::RowStream;
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
 pub use transaction::{Transaction, transaction_key};
@@ -208,9 +209,9 @@ pub struct Options {
     /// Use only servers on this host, even among `servers`. Set this for an admin token that the user
     /// has not chosen to send to those.
     pub token_is_local: bool,
-    /// Whether `servers` were looked up at a loopback address, instead of being named by the user. Without
-    /// TLS, only those on this host are then used.
-    pub is_from_loopback: bool,
+    /// Whether servers on other hosts may be used without TLS, which sends them the token unencrypted.
+    /// A URL asks for that with `tls=off`.
+    pub allows_plaintext: bool,
     /// A layout learned by another client. Its servers are tried in addition to `servers`.
     pub known_layout: Arc<Layout>,
     /// How the client chooses a server.
@@ -242,7 +243,7 @@ impl Options {
             servers,
             token: None,
             token_is_local: false,
-            is_from_loopback: false,
+            allows_plaintext: false,
             known_layout: Arc::default(),
             strategy: Strategy::default(),
             data_center: None,
@@ -295,7 +296,7 @@ pub enum ConnectError {
         /// The resolver's description of why the lookup failed.
         problem: String,
     },
-    /// The TLS configuration could not be loaded.
+    /// The TLS configuration could not be loaded, or is missing although all servers are on other hosts.
     #[error("cannot set up TLS: {problem}")]
     Tls {
         /// A description of what could not be loaded, and why.
@@ -485,7 +486,8 @@ impl Client {
     ) -> Result<Self, ConnectError> {
         let names = resolve(&options.servers).await?;
         let tls = if options.tls { Some(tls::connector(options.tls_ca.as_deref())?) } else { None };
-        let reach = Reach::of(&options, &names);
+        let reach = Reach::of(&options);
+        reach.check_seeds(&names)?;
         let resolver = SeedResolver::new(options.servers, options.known_layout);
         let config = ClientConfig {
             strategy: options.strategy,

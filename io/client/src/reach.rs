@@ -1,45 +1,47 @@
 //! Decides which servers a client may connect to, and thereby send its token to.
 //!
 //! A layout lists servers that the user has never named. The rule is the same whether the client dials
-//! one to fail over or because it owns a shard: the token travels no less safely than the URL sends it.
+//! one to fail over or because it owns a shard: a token leaves this host only with TLS,
+//! unless the user has turned that off by name.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use super::Options;
 use super::wire::has_admin_format;
+use super::{ConnectError, Options};
+
+const ADMIN: &str =
+    "not tried, because an admin token does not leave this host; use a user's token";
+const PLAINTEXT: &str = "not tried, because the token would cross the network unencrypted; use TLS, \
+                         or on a trusted network add tls=off to the URL";
 
 /// The servers on other hosts that a client may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Reach {
     All,
-    /// Those that the URL names, for the given reason.
-    Named(&'static str),
-    /// None, for the given reason.
-    ThisHost(&'static str),
+    /// Those that the URL names, because the token is an admin token.
+    Named,
+    /// None, because the user has not chosen to send the admin token anywhere.
+    LocalToken,
+    /// None, for lack of TLS.
+    Unencrypted,
 }
 
 impl Reach {
-    /// `named` has the addresses of the servers in `options`.
-    pub(super) fn of(options: &Options, named: &BTreeMap<SocketAddr, String>) -> Self {
-        let admin =
-            "not tried, because an admin token does not leave this host; use a user's token";
-        let loopback = "not tried, because a loopback URL without TLS stays on this host; use TLS, or \
-                        name a server by its network address";
+    pub(super) fn of(options: &Options) -> Self {
         if options.token_is_local {
-            Self::ThisHost(admin)
-        } else if !options.tls && options.is_from_loopback {
-            Self::ThisHost(loopback)
+            Self::LocalToken
+        } else if !options.tls && !options.allows_plaintext {
+            Self::Unencrypted
         } else if options.token.as_deref().is_some_and(has_admin_format) {
-            Self::Named(admin)
-        } else if !options.tls && named.keys().all(|address| is_loopback(address.ip())) {
-            Self::Named(loopback)
+            Self::Named
         } else {
             Self::All
         }
     }
 
-    /// Fails with the reason if the client must not connect to `address`.
+    /// Fails with the reason if the client must not connect to `address`. `named` has the addresses of
+    /// the URL's servers.
     pub(super) fn check(
         self,
         address: SocketAddr,
@@ -47,10 +49,25 @@ impl Reach {
     ) -> Result<(), &'static str> {
         match self {
             Self::All => Ok(()),
-            Self::Named(_) if named.contains_key(&address) => Ok(()),
-            Self::Named(reason) | Self::ThisHost(reason) => {
-                is_on_this_host(address).then_some(()).ok_or(reason)
+            Self::Named if named.contains_key(&address) => Ok(()),
+            _ if is_on_this_host(address) => Ok(()),
+            Self::Named | Self::LocalToken => Err(ADMIN),
+            Self::Unencrypted => Err(PLAINTEXT),
+        }
+    }
+
+    /// Fails at once, instead of after a timeout, if the lack of TLS rules out all `named` servers.
+    pub(super) fn check_seeds(
+        self,
+        named: &BTreeMap<SocketAddr, String>,
+    ) -> Result<(), ConnectError> {
+        match named.values().next() {
+            Some(name)
+                if self == Self::Unencrypted && !named.keys().copied().any(is_on_this_host) =>
+            {
+                Err(ConnectError::Tls { problem: format!("{name} was {PLAINTEXT}") })
             }
+            _ => Ok(()),
         }
     }
 }
@@ -61,9 +78,11 @@ fn is_loopback(ip: IpAddr) -> bool {
     ip.is_loopback() || ip.is_unspecified()
 }
 
-/// Whether the route to `address` starts at that same address. Connecting a UDP socket sends nothing.
-/// Binding to the address would prove less, because a host may allow that for any.
-fn is_on_this_host(address: SocketAddr) -> bool {
+/// Whether traffic to `address` stays on this host.
+#[must_use]
+pub fn is_on_this_host(address: SocketAddr) -> bool {
+    // The route to it then starts at that same address. Connecting a UDP socket sends nothing.
+    // Binding to the address would prove less, because a host may allow that for any.
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let source = || {
@@ -81,34 +100,24 @@ mod tests {
 
     /// Whether the client of `url` may use a server on this host, and two on other hosts.
     fn allowed(url: &str, token_is_local: bool) -> [bool; 3] {
-        allowed_with(&Options { token_is_local, ..Options::parse_cluster(url).unwrap().0 })
-    }
-
-    fn allowed_with(options: &Options) -> [bool; 3] {
+        let options = &Options { token_is_local, ..Options::parse_cluster(url).unwrap().0 };
         let resolve = |(host, port): &(String, u16)| {
             (SocketAddr::new(host.parse().unwrap(), *port), host.clone())
         };
         let named = options.servers.iter().map(resolve).collect();
-        let reach = Reach::of(options, &named);
+        let reach = Reach::of(options);
         ["127.0.0.2:7", "203.0.113.1:2424", "203.0.113.2:2424"]
             .map(|address| reach.check(address.parse().unwrap(), &named).is_ok())
     }
 
     #[test]
-    fn loopback_url_leads_to_other_hosts_only_with_tls() {
-        for host in ["127.0.0.1", "[::1]", "[::ffff:127.0.0.1]", "0.0.0.0"] {
+    fn other_hosts_are_used_only_with_tls_or_if_it_is_turned_off_by_name() {
+        for host in ["127.0.0.1", "[::1]", "[::ffff:127.0.0.1]", "0.0.0.0", "203.0.113.1"] {
             assert_eq!(allowed(&format!("quorate://{host}?token=t"), false), [true, false, false]);
-            assert_eq!(allowed(&format!("quorate://{host}?token=t&tls"), false), [true; 3]);
+            for tls in ["tls", "tls=off"] {
+                assert_eq!(allowed(&format!("quorate://{host}?token=t&{tls}"), false), [true; 3]);
+            }
         }
-        assert_eq!(allowed("quorate://127.0.0.1,203.0.113.1?token=t", false), [true; 3]);
-    }
-
-    #[test]
-    fn servers_that_a_loopback_address_has_listed_do_not_count_as_named() {
-        let listed = Options::parse_cluster("quorate://203.0.113.1?token=t").unwrap().0;
-        let options = Options { is_from_loopback: true, ..listed };
-        assert_eq!(allowed_with(&options), [true, false, false]);
-        assert_eq!(allowed_with(&Options { tls: true, ..options }), [true; 3]);
     }
 
     #[test]

@@ -49,6 +49,9 @@ impl ConnectionUrl {
             set_option(&mut options, key, percent_decode(value).map_err(invalid)?)
                 .map_err(invalid)?;
         }
+        if options.tls_ca.is_some() && !options.tls {
+            return Err(invalid("tls=off conflicts with tls-ca; remove one of them".to_owned()));
+        }
         Ok((options, target))
     }
 }
@@ -74,7 +77,7 @@ fn set_option(options: &mut Options, key: &str, value: String) -> Result<(), Str
         "tls-ca" => (options.tls, options.tls_ca) = (true, Some(PathBuf::from(value))),
         "tls" => match value.as_str() {
             "" | "1" | "true" | "on" => options.tls = true,
-            "0" | "false" | "off" => options.tls = false,
+            "0" | "false" | "off" => (options.tls, options.allows_plaintext) = (false, true),
             _ => return invalid("expected on or off"),
         },
         "timeout-ms" => match value.parse() {
@@ -187,5 +190,6 @@ mod tests {
         assert!(problem("quorate://a/demo?strategy=best").contains("sticky"));
         assert!(problem("quorate://a/demo?timeout-ms=soon").contains("milliseconds"));
         assert!(problem("quorate://a/demo?token=%4").contains("hexadecimal"));
+        assert!(problem("quorate://a/demo?tls-ca=ca.pem&tls=off").contains("conflicts"));
     }
 }

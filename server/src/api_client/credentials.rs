@@ -1,5 +1,6 @@
 //! Selects the credentials that a CLI command sends to a node.
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{ErrorKind, IsTerminal as _};
 use std::sync::OnceLock;
@@ -35,12 +36,13 @@ impl Authorization {
 }
 
 /// Selects credentials in this order: `--user`, `--token`, `--token-file`, and, if the node is
-/// `local`, the admin token in its data directory.
+/// `local`, the admin token in its data directory. A flag overrides the variables of all three.
 ///
 /// # Errors
 /// [`Failure::Usage`] if the token file is unreadable, or a password is needed and there is no
 /// terminal.
 pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorization, Failure> {
+    let target = &without_overridden_variables(target, |name| std::env::var_os(name));
     if let Some(user) = &target.user {
         let password = password_of(user)?;
         let basic = BASE64.encode(format!("{user}:{password}"));
@@ -65,6 +67,22 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Authorization::Missing),
         Err(error) => Ok(Authorization::Unreadable(format!("{}: {error}", file.display()))),
     }
+}
+
+/// Drops the credentials that come from a `variable` if a flag gives others. Otherwise a command with
+/// `--token-file` could run with the rights of a forgotten `QUORATE_TOKEN`.
+fn without_overridden_variables(
+    target: &Target,
+    variable: impl Fn(&str) -> Option<OsString>,
+) -> Target {
+    let is_flag =
+        |name, value: &OsStr| !value.is_empty() && variable(name).as_deref() != Some(value);
+    let mut flags = target.clone();
+    flags.user.take_if(|user| !is_flag("QUORATE_USER", user.as_ref()));
+    flags.token.take_if(|token| !is_flag("QUORATE_TOKEN", token.as_ref()));
+    flags.token_file.take_if(|file| !is_flag("QUORATE_TOKEN_FILE", file.as_os_str()));
+    let has_flag = flags.user.is_some() || flags.token.is_some() || flags.token_file.is_some();
+    if has_flag { flags } else { target.clone() }
 }
 
 /// Like [`authorization`], but returns the bare token. `None` if there is no token or `target`
@@ -160,6 +178,16 @@ mod tests {
         );
         assert!(resolve_token(&target, true).is_err());
         assert_eq!(resolve_token(&target, false).unwrap(), None);
+    }
+
+    #[test]
+    fn flag_overrides_the_variables_of_other_credentials() {
+        let variable = |name: &str| (name == "QUORATE_TOKEN").then(|| "inherited".into());
+        let mut target = Target { token: Some("inherited".to_owned()), ..Target::default() };
+        assert!(without_overridden_variables(&target, variable).token.is_some());
+        target.token_file = Some("given".into());
+        let chosen = without_overridden_variables(&target, variable);
+        assert_eq!((chosen.token, chosen.token_file), (None, target.token_file));
     }
 
     #[test]

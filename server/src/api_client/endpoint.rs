@@ -153,7 +153,7 @@ pub(crate) fn connect_address(listening: SocketAddr) -> SocketAddr {
     SocketAddr::new(host, listening.port())
 }
 
-pub(super) fn is_loopback_host(host: &str) -> bool {
+fn is_loopback_host(host: &str) -> bool {
     let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }

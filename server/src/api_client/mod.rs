@@ -9,7 +9,6 @@ mod socket;
 
 use std::io;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -22,7 +21,7 @@ use self::credentials::Authorization;
 pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
 pub(crate) use self::native::NativeTarget;
-use self::socket::ConnectedFlag;
+use self::socket::{ConnectedFlag, Destination};
 use crate::api::sql::OWNER_AWAY;
 use crate::cli::Target;
 use crate::exit::Failure;
@@ -41,8 +40,7 @@ type HttpResult = Result<Response<ureq::Body>, ureq::Error>;
 /// An HTTP client for one running node.
 pub(crate) struct Client {
     url: String,
-    /// See [`Target::address`].
-    address: Option<SocketAddr>,
+    destination: Destination,
     authorization: Authorization,
     agent: Agent,
     connected: ConnectedFlag,
@@ -83,17 +81,19 @@ impl Client {
             .max_redirects(0)
             .tls_config(endpoint.tls(target)?)
             .build();
-        let (agent, connected) = socket::agent(config, target.address);
+        let allows_plaintext = target.allow_plaintext || authorization.header().is_none();
+        let destination = Destination { address: target.address, allows_plaintext };
+        let (agent, connected) = socket::agent(config, destination);
         let Endpoint { url, label, .. } = endpoint;
-        Ok(Self { url, address: target.address, authorization, agent, connected, label })
+        Ok(Self { url, destination, authorization, agent, connected, label })
     }
 
     /// A client for the same node, to be used by another thread.
     pub(crate) fn with_own_connections(&self) -> Self {
-        let (agent, connected) = socket::agent(self.agent.config().clone(), self.address);
+        let (agent, connected) = socket::agent(self.agent.config().clone(), self.destination);
         let Self { url, authorization, label, .. } = self;
         let (url, authorization, label) = (url.clone(), authorization.clone(), label.clone());
-        Self { url, address: self.address, authorization, agent, connected, label }
+        Self { url, destination: self.destination, authorization, agent, connected, label }
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -111,9 +111,11 @@ impl Client {
     pub(crate) fn check_ready(&self) -> Result<(), Failure> {
         let request = self.agent.get(format!("{}/readyz", self.url));
         let request = request.config().timeout_global(Some(RESPONSE_TIMEOUT)).build();
-        let mut response = request
-            .call()
-            .map_err(|error| Failure::NoNode(self.transport_failure(&error).to_string()))?;
+        let mut response =
+            request.call().map_err(|error| match self.transport_failure(&error) {
+                failure if matches!(error, ureq::Error::RequireHttpsOnly(_)) => failure,
+                failure => Failure::NoNode(failure.to_string()),
+            })?;
         if response.status().is_success() {
             return Ok(());
         }
@@ -345,6 +347,10 @@ impl Client {
             return failure;
         }
         match error {
+            ureq::Error::RequireHttpsOnly(_) => Failure::Usage(format!(
+                "nothing was sent to {label}: the credentials would cross the network unencrypted. \
+                 Use https://, or on a trusted network --allow-plaintext"
+            )),
             ureq::Error::Io(e) if e.kind() == ErrorKind::ConnectionRefused => Failure::NoNode(
                 format!("cannot connect to a node at {label}: connection refused by {}", self.url),
             ),

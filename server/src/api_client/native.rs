@@ -12,7 +12,7 @@ use ureq::http::Uri;
 
 use super::Client;
 use super::credentials::resolve_token;
-use super::endpoint::{Endpoint, connect_address, is_loopback_host, running_node};
+use super::endpoint::{Endpoint, connect_address, running_node};
 use crate::cli::Target;
 use crate::commands::shell::connect_failure;
 use crate::exit::Failure;
@@ -51,6 +51,7 @@ impl NativeTarget {
         }
         options.tls |= target.tls || target.tls_ca.is_some();
         options.tls_ca = target.tls_ca.clone().or(options.tls_ca);
+        options.allows_plaintext |= target.allow_plaintext;
         Ok(Self { options, database, shard })
     }
 }
@@ -88,7 +89,6 @@ fn published_options(url: &str, target: &Target) -> Result<Options, Failure> {
         return Err(closed_port("client", "--client 0.0.0.0:2424"));
     }
     (options.tls, options.token_is_local) = (tls, endpoint.local);
-    options.is_from_loopback = uri.host().is_some_and(is_loopback_host);
     Ok(options)
 }
 
@@ -112,8 +112,9 @@ pub(super) fn http_target(target: &Target) -> Result<Target, Failure> {
         Some(name) if options.tls => format!("{name}:{}", http.port()),
         _ => http.to_string(),
     };
-    let Options { token, tls, tls_ca, .. } = options;
-    Ok(Target { url: Some(url), address: Some(http), token, tls, tls_ca, ..target.clone() })
+    let Options { token, tls, tls_ca, allows_plaintext: allow_plaintext, .. } = options;
+    let (url, address) = (Some(url), Some(http));
+    Ok(Target { url, address, token, tls, tls_ca, allow_plaintext, ..target.clone() })
 }
 
 fn resolves_to(name: &str, ip: IpAddr) -> bool {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quorate_client::is_on_this_host;
 use socket2::{SockRef, TcpKeepalive};
 use ureq::config::Config;
 use ureq::http::Uri;
@@ -39,18 +40,22 @@ impl ConnectedFlag {
     }
 }
 
-/// Builds an agent that uses this transport. With an `address`, it connects there whatever the URL's
-/// host is, and uses that only to verify the certificate.
-pub(super) fn agent(config: Config, address: Option<SocketAddr>) -> (Agent, ConnectedFlag) {
+/// Builds an agent that uses this transport.
+pub(super) fn agent(config: Config, destination: Destination) -> (Agent, ConnectedFlag) {
     let connected = ConnectedFlag::default();
     let connector =
         Dialer(connected.clone()).chain(RustlsConnector::default()).chain(connected.clone());
-    (Agent::with_parts(config, connector, Destination(address)), connected)
+    (Agent::with_parts(config, connector, destination), connected)
 }
 
-/// The address to connect to, if it is known without a lookup.
-#[derive(Debug)]
-struct Destination(Option<SocketAddr>);
+/// Where the agent connects.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Destination {
+    /// Replaces the URL's host, which then serves only to verify the certificate.
+    pub(super) address: Option<SocketAddr>,
+    /// Whether it may be another host without TLS.
+    pub(super) allows_plaintext: bool,
+}
 
 impl Resolver for Destination {
     fn resolve(
@@ -59,12 +64,16 @@ impl Resolver for Destination {
         config: &Config,
         timeout: NextTimeout,
     ) -> Result<ResolvedSocketAddrs, Error> {
-        let Some(address) = self.0 else {
-            return DefaultResolver::default().resolve(uri, config, timeout);
+        let found = match self.address {
+            Some(address) => vec![address],
+            None => DefaultResolver::default().resolve(uri, config, timeout)?.to_vec(),
         };
-        let mut addresses = self.empty();
-        addresses.push(address);
-        Ok(addresses)
+        let may_leave_host = self.allows_plaintext || uri.scheme_str() == Some("https");
+        let mut usable = self.empty();
+        for address in found.into_iter().filter(|it| may_leave_host || is_on_this_host(*it)) {
+            usable.push(address);
+        }
+        if usable.is_empty() { Err(Error::RequireHttpsOnly(uri.to_string())) } else { Ok(usable) }
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 
 use crate::exit::Failure;
 
@@ -44,6 +45,10 @@ pub(crate) struct Target {
     /// Use TLS, and trust the authorities in this PEM file
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE", help_heading = HEADING)]
     pub(crate) tls_ca: Option<PathBuf>,
+    /// Allow tokens, passwords and data to cross a network without TLS
+    #[arg(long, env = "QUORATE_ALLOW_PLAINTEXT", value_parser = BoolishValueParser::new(),
+        help_heading = HEADING)]
+    pub(crate) allow_plaintext: bool,
     /// Where to connect, if the host in `url` is only the name in that server's certificate.
     #[arg(skip)]
     pub(crate) address: Option<SocketAddr>,

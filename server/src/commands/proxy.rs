@@ -17,9 +17,9 @@ use crate::cli::Target;
 use crate::exit::Failure;
 use crate::http::Tls;
 use crate::listener::{bind_exact, raise_open_files};
-use crate::proxy;
 use crate::proxy::ProxyState;
 use crate::shutdown::Phase;
+use crate::{plaintext, proxy};
 
 /// A warning is logged if no server is reachable this long after startup.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,8 +29,8 @@ const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 #[command(after_help = "\
 Examples:
   quorate proxy --data a                            lends the admin token of the node in a
-  quorate proxy --url quorate://db1,db2             then use http://127.0.0.1:8081/db/NAME/
-  quorate proxy --url quorate://db1,db2/demo        demo is the default database for drivers
+  quorate proxy --url quorate://db1,db2 --tls       then use http://127.0.0.1:8081/db/NAME/
+  quorate proxy --url quorate://db1,db2/demo --tls  demo is the default database for drivers
   quorate proxy --url quorate://db1 --tls-ca ca.pem --token-file app.token
 
 The proxy serves POST /db/NAME/query and /db/NAME/execute, the libSQL API (/db/NAME/v1 to v3), and
@@ -38,10 +38,10 @@ GET /layout, /events, /healthz and /readyz. If a node fails, requests fail over 
 each write is applied exactly once. A request that times out returns 503 if it was not applied, or
 504 if its outcome is unknown.
 
-The cluster authenticates each request by its own token. With --token, requests without a token use
-the proxy's, so any client that can connect gets its permissions. Such requests must address the
-proxy by IP address or as localhost, which prevents DNS rebinding. A user token is valid on every
-node; an admin token only on its node's host.
+The cluster authenticates each request by its own token. With --token or --data, requests without a token
+use the proxy's if they come from a process of the same Unix user. They must address the proxy by IP
+address or as localhost, which prevents DNS rebinding. A user token is valid on every node; an admin
+token only on its node's host.
 
 On SIGTERM or SIGINT (Ctrl-C), /readyz fails at once. After --shutdown-delay the port closes, and
 in-flight requests get up to 15 seconds to finish.")]
@@ -49,7 +49,8 @@ pub(crate) struct ProxyArgs {
     /// Listen address: IP:PORT
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
     listen: SocketAddr,
-    /// Also use the proxy's token for remote clients, when --listen is not a loopback address
+    /// Lend the proxy's token to every client that can connect: other Unix users, and other hosts if
+    /// --listen is not a loopback address
     #[arg(long)]
     lend_token: bool,
     /// PEM certificate chain; enables TLS on the listen address
@@ -75,6 +76,7 @@ pub(crate) struct ProxyArgs {
 pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
     let (options, database) = client_options(args)?;
     let _logging = logging::start(&args.log)?;
+    crate::cli::check_variables("proxy")?;
     raise_open_files();
     args.request_size.apply();
     // Single-threaded, because a request costs less than waking another thread.
@@ -93,6 +95,8 @@ async fn serve(
     database: Option<String>,
 ) -> Result<(), Failure> {
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
+    let is_exposed = tls.is_none()
+        && plaintext::check_listener("--listen", args.listen, args.target.allow_plaintext)?;
     let listener = bind_exact(args.listen).await.map_err(|error| {
         Failure::Usage(format!(
             "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
@@ -117,11 +121,12 @@ async fn serve(
     }
     if let Some(tls) = &tls {
         tls.watch()?;
+        proxy.tls.get_or_init(|| tls.clone());
     }
     let acceptor = tls.as_ref().map(Tls::acceptor).transpose()?;
     let scheme = if tls.is_some() { "https" } else { "http" };
     let at = listener.address;
-    if tls.is_none() && !at.ip().is_loopback() {
+    if is_exposed {
         warn!(%at, "listening without TLS on a non-loopback address; tokens and data are unencrypted \
              unless --tls-cert and --tls-key are set");
     }
@@ -134,7 +139,7 @@ async fn serve(
             warn!(%reason, "cluster is unavailable");
         }
     });
-    proxy::serve(listener, proxy, acceptor).await;
+    proxy::serve(listener, proxy, acceptor, args.lend_token).await;
     info!("proxy stopped");
     Ok(())
 }
@@ -142,7 +147,7 @@ async fn serve(
 /// Returns the client options and the default database for libSQL drivers.
 fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure> {
     let NativeTarget { mut options, database, shard } = NativeTarget::find(&args.target)?;
-    // Every local user gets the proxy's rights, so it lends the admin token only on request.
+    // The admin token opens every database, so the proxy lends it only on request.
     if options.token_is_local && args.target.data.is_none() {
         (options.token, options.token_is_local) = (None, false);
     }
@@ -156,13 +161,6 @@ fn client_options(args: &ProxyArgs) -> Result<(Options, Option<String>), Failure
         return Err(Failure::usage(
             "--url must not set timeout-ms: each request sets its own timeout with \"timeout_ms\"",
         ));
-    }
-    if options.token.is_some() && !args.listen.ip().is_loopback() && !args.lend_token {
-        return Err(Failure::Usage(format!(
-            "--listen {} would let any remote client use the proxy's token. Omit the token so \
-             that each request needs its own, or pass --lend-token",
-            args.listen
-        )));
     }
     Ok((options, database))
 }
@@ -196,22 +194,6 @@ mod tests {
         assert_eq!(database.as_deref(), Some("demo"));
         assert!(problem(&["--url", "quorate://a/demo/usa"]).contains("?shard="));
         assert!(problem(&["--url", "quorate://a?timeout-ms=5"]).contains("timeout_ms"));
-    }
-
-    #[test]
-    fn remote_use_of_token_requires_lend_token() {
-        let to = ["--url", "quorate://a", "--listen", "0.0.0.0:8081"];
-        let (options, _) = client_options(&args(&to)).unwrap();
-        assert_eq!(options.token, None);
-        let with_token = [&to[..], &["--token", "secret"]].concat();
-        assert!(problem(&with_token).contains("--lend-token"));
-        let in_url = ["--url", "quorate://a?token=secret", "--listen", "10.0.0.1:1"];
-        assert!(problem(&in_url).contains("--lend-token"));
-        let (options, _) =
-            client_options(&args(&[&with_token[..], &["--lend-token"]].concat())).unwrap();
-        assert_eq!(options.token.as_deref(), Some("secret"));
-        let on_loopback = ["--url", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
-        assert_eq!(client_options(&args(&on_loopback)).unwrap().0.token.as_deref(), Some("secret"));
     }
 
     #[test]

@@ -10,8 +10,9 @@
 //! | `/` | POST | sqld's first HTTP API; see [`v0`] |
 //! | `/version` | GET | the server's version, for clients of that API |
 //!
-//! Without `/db/{db}`, requests use `--default-database` or else the only database that
-//! the client sees. They always use the shard `main`.
+//! Without `/db/{db}`, requests use the database of their [`namespace`] header, or else
+//! `--default-database`, or else the only database that the client sees.
+//! They always use the shard `main`.
 //!
 //! A stream lives in its [`baton`], so any node continues it.
 //!
@@ -31,6 +32,7 @@ mod cursor;
 mod embedded;
 mod errors;
 mod lookahead;
+mod namespace;
 mod output;
 mod pipeline;
 mod proto;
@@ -55,6 +57,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows};
 use self::errors::HranaRejection;
+pub(crate) use self::namespace::refuse_second_name;
 use self::output::{Json as _, ROW_FORMAT};
 use self::pipeline::PreparedRequest;
 use self::proto::{
@@ -102,17 +105,18 @@ pub(crate) fn serve(
 /// Handles a Hrana request on a proxy.
 pub(crate) async fn serve_proxied(
     proxy: proxy::Proxy,
+    borrower: proxy::Borrower,
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Response {
-    let response = respond(Gateway::Proxy(proxy), route, request).await;
+    let response = respond(Gateway::Proxy(proxy, borrower), route, request).await;
     response.unwrap_or_else(HranaRejection::into_response)
 }
 
 /// The node or proxy that a client is connected to.
 enum Gateway {
     Node(App, Peer),
-    Proxy(proxy::Proxy),
+    Proxy(proxy::Proxy, proxy::Borrower),
 }
 
 impl Gateway {
@@ -124,8 +128,8 @@ impl Gateway {
     ) -> Result<RequestContext, HranaRejection> {
         match self {
             Self::Node(app, peer) => RequestContext::for_node(app, peer, headers, selector).await,
-            Self::Proxy(proxy) => {
-                Box::pin(RequestContext::for_proxy(proxy, headers, selector)).await
+            Self::Proxy(proxy, borrower) => {
+                Box::pin(RequestContext::for_proxy(proxy, *borrower, headers, selector)).await
             }
         }
     }
@@ -137,6 +141,7 @@ async fn respond(
     request: Request<BodyReadTimeout>,
 ) -> Result<Response, HranaRejection> {
     let (parts, body) = request.into_parts();
+    let selector = namespace::select(selector, &parts.headers, parts.uri.query())?;
     if endpoint == Endpoint::WebSocket {
         return Box::pin(websocket::accept(gateway, selector, parts)).await;
     }
@@ -230,10 +235,11 @@ impl RequestContext {
     /// Authenticates a proxy client against the cluster, which then authorizes each request.
     async fn for_proxy(
         proxy: &proxy::Proxy,
+        borrower: proxy::Borrower,
         headers: &HeaderMap,
         selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {
-        let caller = proxy.caller(headers)?;
+        let caller = proxy.caller(headers, borrower)?;
         let layout = caller.authenticate(TIMEOUT).await?;
         let mut known: BTreeSet<&str> =
             layout.shards.iter().map(|shard| shard.database.as_str()).collect();

@@ -482,7 +482,11 @@ mod tests {
     use crate::test_support;
 
     fn backend() -> Backend {
-        Backend::Cluster(test_support::proxy(None).caller(&HeaderMap::new()).unwrap())
+        Backend::Cluster(
+            test_support::proxy(None)
+                .caller(&HeaderMap::new(), crate::proxy::Borrower::Trusted)
+                .unwrap(),
+        )
     }
 
     fn stream() -> Stream {

@@ -97,6 +97,9 @@ impl FastPath {
     }
 
     fn route(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
+        if let Some(refusal) = hrana::refuse_second_name(&request) {
+            return Box::pin(std::future::ready(Ok(refusal)));
+        }
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
         let authenticate = || auth::authenticate_now(&self.app, &self.peer, request.headers());

@@ -44,7 +44,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Serves a node's HTTP API until it has shut down.
 pub(crate) async fn serve(listener: BoundListener, app: App, tls: Option<TlsAcceptor>) {
     let (router, shutdown) = (TowerToHyperService::new(router(app.clone())), app.shutdown.clone());
-    let service = move |peer| FastPath { app: app.clone(), router: router.clone(), peer };
+    let service =
+        move |peer, _: &TcpStream| FastPath { app: app.clone(), router: router.clone(), peer };
     serve_with(listener, service, tls, shutdown).await;
 }
 
@@ -52,7 +53,7 @@ pub(crate) async fn serve(listener: BoundListener, app: App, tls: Option<TlsAcce
 /// service for each connection.
 pub(crate) async fn serve_with<S>(
     listener: BoundListener,
-    service: impl Fn(Peer) -> S + Clone + Send + Sync + 'static,
+    service: impl Fn(Peer, &TcpStream) -> S + Clone + Send + Sync + 'static,
     tls: Option<TlsAcceptor>,
     shutdown: Shutdown,
 ) where
@@ -124,10 +125,10 @@ impl<F> ConnectionHandler<F> {
         (from, slot): (SocketAddr, Arc<Slot>),
         _guard: DrainGuard,
     ) where
-        F: Fn(Peer) -> S,
+        F: Fn(Peer, &TcpStream) -> S,
     {
         let peer = Peer::new(from, stream.local_addr().ok()).in_slot(slot);
-        let service = (self.service)(peer);
+        let service = (self.service)(peer, &stream);
         let Some(tls) = &self.tls else {
             let result =
                 http(with_write_timeout(stream, WRITE_TIMEOUT), service, &self.shutdown).await;

@@ -108,6 +108,22 @@ impl Tls {
         Some(Certificate { file, expires: ends.min()?, names })
     }
 
+    /// Why every client refuses the current chain at this time, if it does.
+    pub(crate) fn validity_problem(&self) -> Option<&'static str> {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let mut chain =
+            current.cert.iter().map_while(|it| x509_cert::Certificate::from_der(it).ok());
+        let now = crate::auth::unix_time();
+        chain.find_map(|certificate| {
+            let validity = certificate.tbs_certificate.validity;
+            if now > validity.not_after.to_unix_duration().as_secs() {
+                return Some("the TLS certificate has expired; renew it");
+            }
+            let is_early = now < validity.not_before.to_unix_duration().as_secs();
+            is_early.then_some("the TLS certificate is not valid yet; check the clock")
+        })
+    }
+
     /// Spawns a task that reloads the files when they change and on SIGHUP. If they are invalid,
     /// the previous certificate stays in use.
     ///

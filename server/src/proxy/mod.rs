@@ -12,23 +12,26 @@
 //! A node's limits on connections, headers, bodies, streams and subscribers apply. At most
 //! [`pool::CLIENTS_MAX`] tokens are in use at once.
 
+mod borrower;
 mod caller;
 mod layout;
 mod pool;
 mod routes;
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::FutureExt as _;
 use hyper::service::service_fn;
 use quorate_client::{ConnectError, Options};
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
+pub(crate) use self::borrower::Borrower;
 pub(crate) use self::caller::ProxyCaller;
 use self::pool::ClientPool;
 pub(crate) use self::pool::TokenKey;
@@ -36,8 +39,8 @@ use self::routes::{dispatch, routes};
 use crate::auth::{AuthRejection, Credentials, Peer, host_is_ip_or_localhost};
 use crate::changes::Feeds;
 use crate::hrana::HranaState;
-use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
+use crate::http::{EVENTS_MAX, Tls};
 use crate::listener::BoundListener;
 use crate::shutdown::{Phase, Shutdown};
 use crate::timeouts::ClientTimeouts;
@@ -55,6 +58,8 @@ pub(crate) struct ProxyState {
     timeouts: ClientTimeouts,
     subscriber_slots: Arc<Semaphore>,
     pub(crate) shutdown: Shutdown,
+    /// The certificate of the proxy's own port, if it has one.
+    pub(crate) tls: OnceLock<Arc<Tls>>,
 }
 
 impl ProxyState {
@@ -75,6 +80,7 @@ impl ProxyState {
             timeouts,
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             shutdown: Shutdown::default(),
+            tls: OnceLock::new(),
         }))
     }
 
@@ -102,10 +108,12 @@ impl ProxyState {
     /// Identifies the caller from the request headers. The cluster validates the token later.
     ///
     /// # Errors
-    /// The credentials cannot be forwarded, or an anonymous request may come from a web page.
+    /// The credentials cannot be forwarded, or an anonymous request may come from a web page or
+    /// from another user.
     pub(crate) fn caller(
         self: &Arc<Self>,
         headers: &HeaderMap,
+        borrower: Borrower,
     ) -> Result<ProxyCaller, AuthRejection> {
         let reject = |message: &str| Err(AuthRejection::new(StatusCode::UNAUTHORIZED, message));
         let token = match Credentials::from_headers(headers) {
@@ -128,6 +136,14 @@ impl ProxyState {
                      a user token as `Authorization: Bearer TOKEN`",
                 );
             }
+            Credentials::Missing
+                if self.default_token.is_some() && borrower != Borrower::Trusted =>
+            {
+                return reject(
+                    "the proxy lends its token only to processes of its own Unix user; send a user \
+                     token as `Authorization: Bearer TOKEN`, or start the proxy with --lend-token",
+                );
+            }
             Credentials::Missing => self.default_token.clone(),
             Credentials::Basic { .. } => {
                 return reject(
@@ -144,21 +160,33 @@ impl ProxyState {
     }
 }
 
-/// Serves until a shutdown has drained the connections.
-pub(crate) async fn serve(listener: BoundListener, proxy: Proxy, tls: Option<TlsAcceptor>) {
+/// Serves until a shutdown has drained the connections. With `lends_to_all`, any client that can
+/// connect may use the proxy's token.
+pub(crate) async fn serve(
+    listener: BoundListener,
+    proxy: Proxy,
+    tls: Option<TlsAcceptor>,
+    lends_to_all: bool,
+) {
     let (routes, shutdown) = (routes(proxy.clone()), proxy.shutdown.clone());
     let delay = proxy.timeouts.shutdown_delay();
     let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
-    let service =
-        service_fn(move |request| dispatch(proxy.clone(), routes.clone(), request).boxed());
     let drain = async {
         shutdown.drain(delay).await;
         shutdown.advance(Phase::Stopped);
     };
     // Only the cluster can tell who a client is, so no connection gives way to another.
-    let service = move |peer: Peer| {
+    let service = move |peer: Peer, stream: &TcpStream| {
         peer.keep(None);
-        service.clone()
+        let borrower = match (stream.peer_addr(), stream.local_addr()) {
+            _ if lends_to_all => Borrower::Trusted,
+            (Ok(from), Ok(to)) if proxy.default_token.is_some() => Borrower::of(from, to),
+            _ => Borrower::Stranger,
+        };
+        let (proxy, routes) = (proxy.clone(), routes.clone());
+        service_fn(move |request| {
+            dispatch(proxy.clone(), borrower, routes.clone(), request).boxed()
+        })
     };
     tokio::join!(serve_with(listener, service, tls, shutdown.clone()), drain);
     sweeping.abort();
@@ -173,7 +201,7 @@ mod tests {
         let header = |&(name, value): &(_, &str)| {
             (header::HeaderName::from_static(name), value.parse().unwrap())
         };
-        let caller = proxy.caller(&headers.iter().map(header).collect());
+        let caller = proxy.caller(&headers.iter().map(header).collect(), Borrower::Trusted);
         caller.map(|caller| caller.token_key()).map_err(|rejection| rejection.status)
     }
 

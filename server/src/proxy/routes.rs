@@ -14,7 +14,7 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use quorate_http::BodyReadTimeout;
 
-use super::{Proxy, ProxyCaller, layout};
+use super::{Borrower, Proxy, ProxyCaller, layout};
 use crate::api::sql::SqlBody;
 use crate::changes::{ChangesParams, reconnect};
 use crate::gateway::Backend;
@@ -31,19 +31,26 @@ const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Serves one request. `router` comes from [`routes`].
 pub(super) async fn dispatch(
     proxy: Proxy,
+    borrower: Borrower,
     router: TowerToHyperService<Router>,
-    request: Request<BodyReadTimeout>,
+    mut request: Request<BodyReadTimeout>,
 ) -> Result<Response, Infallible> {
+    if let Some(refusal) = hrana::refuse_second_name(&request) {
+        return Ok(refusal);
+    }
     let mut route = hrana::match_route(&request);
     if let Some(name) = route.as_ref().and_then(hrana::HranaRoute::shadowed_by)
-        && let Ok(caller) = proxy.caller(request.headers())
+        && let Ok(caller) = proxy.caller(request.headers(), borrower)
         && caller.database_exists(name).await.unwrap_or(false)
     {
         route = None;
     }
     match route {
-        Some(route) => Ok(hrana::serve_proxied(proxy, route, request).await),
-        None => router.call(request).await,
+        Some(route) => Ok(hrana::serve_proxied(proxy, borrower, route, request).await),
+        None => {
+            request.extensions_mut().insert(borrower);
+            router.call(request).await
+        }
     }
 }
 
@@ -67,10 +74,11 @@ pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
 /// Middleware that identifies the caller by its token.
 async fn identify_caller(
     State(proxy): State<Proxy>,
+    Extension(borrower): Extension<Borrower>,
     mut request: axum::extract::Request,
     next: Next,
 ) -> Response {
-    match proxy.caller(request.headers()) {
+    match proxy.caller(request.headers(), borrower) {
         Ok(caller) => {
             request.extensions_mut().insert(caller);
             next.run(request).await
@@ -113,6 +121,9 @@ async fn changes(
 async fn readyz(State(proxy): State<Proxy>) -> Response {
     if proxy.shutdown.has_begun() {
         return readiness_response(Some(SHUTTING_DOWN.to_owned()));
+    }
+    if let Some(problem) = proxy.tls.get().and_then(|tls| tls.validity_problem()) {
+        return readiness_response(Some(problem.to_owned()));
     }
     readiness_response(proxy.unreachable_reason(READY_TIMEOUT).await)
 }

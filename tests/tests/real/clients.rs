@@ -197,7 +197,9 @@ fn writers_see_no_errors_while_nodes_are_partitioned() {
     let lab = Lab::bridged(4);
     let nodes = with_database_on(&lab, lab.nodes_with(3, ["--client", "0.0.0.0:2424"]));
     let token = add_writer(&nodes);
-    let url = format!("quorate://10.77.0.1:2424,10.77.0.2:2424,10.77.0.3:2424/demo?token={token}");
+    let url = format!(
+        "quorate://10.77.0.1:2424,10.77.0.2:2424,10.77.0.3:2424/demo?token={token}&tls=off"
+    );
     // The clients run on host 4, which stays connected.
     let written = write_during(&lab, 4, &url, || {
         let started = Instant::now();

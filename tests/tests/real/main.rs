@@ -2,6 +2,7 @@
 //!
 //! Each test creates its own network namespaces and removes them afterwards; see `quorate_tests`.
 
+mod access;
 mod addresses;
 mod arm64;
 mod backups;

@@ -54,7 +54,7 @@ fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
         let http = format!("http://{}", second.http.as_ref().expect("an HTTP address"));
         lab.run(4, &["status", "--url", &http, "--token", &token]).assert(0, &["node n2 ("]);
 
-        let url = format!("quorate://10.77.0.1:12424/demo?token={token}&timeout-ms=30000");
+        let url = format!("quorate://10.77.0.1:12424/demo?token={token}&timeout-ms=30000&tls=off");
         lab.run_async(4, async || {
             let client = connect(&url).await;
             client.execute("INSERT INTO t VALUES (1, 1, 1)", ()).await.unwrap();

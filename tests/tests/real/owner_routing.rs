@@ -101,7 +101,10 @@ fn owner_on_another_host_is_used_only_if_the_url_and_the_network_allow_it() {
     let mut nodes = with_database_on(&lab, lab.nodes_with(3, ["--client", "0.0.0.0:2424"]));
     let token = add_writer(&nodes);
     prefer_owner(&lab, &nodes, 1);
-    let url = |host: &str| format!("quorate://{host}/demo?token={token}&timeout-ms=60000");
+    let url = |host: &str| {
+        let tls = if host == "127.0.0.1" { "" } else { "&tls=off" };
+        format!("quorate://{host}/demo?token={token}&timeout-ms=60000{tls}")
+    };
     let stays_at_first_node = async |client: &Client| {
         let before = request_counts(&nodes);
         write_and_read(client).await;
@@ -123,7 +126,7 @@ fn owner_on_another_host_is_used_only_if_the_url_and_the_network_allow_it() {
         nodes[0].kill();
         let mut view = client.watch();
         let explains = view.wait_for(|view| {
-            view.connection_errors().matches("a loopback URL without TLS").count() == 2
+            view.connection_errors().matches("cross the network unencrypted").count() == 2
         });
         let view = tokio::time::timeout(SETTLE_TIMEOUT, explains).await.unwrap().unwrap();
         assert_eq!(view.current_server, None);

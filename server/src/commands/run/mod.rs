@@ -4,7 +4,6 @@ pub(crate) mod programs;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{ErrorKind, Read as _};
-use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,8 +34,8 @@ const TLS_RESERVE: &str = "glibc.rtld.optional_static_tls=8192";
 #[command(after_help = "\
 Examples:
   echo 'database = shop' > shop.quorate
-  quorate run --url quorate://db1,db2 -- sqlite3 shop.quorate 'SELECT count(*) FROM orders'
-  quorate run --url quorate://db1,db2 --map db/production.sqlite3=shop -- bin/rails server
+  quorate run --url quorate://db1,db2 --tls -- sqlite3 shop.quorate 'SELECT count(*) FROM orders'
+  quorate run --url quorate://db1,db2 --tls --map db/production.sqlite3=shop -- bin/rails server
 
 A file with `url = quorate://db1,db2/shop` names its own cluster, and ignores the flags. The program
 needs a user's token; it never gets a node's admin token.
@@ -131,20 +130,6 @@ fn prepare_mapped(path: &Path) {
 /// The servers and credentials of `target` as one URL.
 fn cluster_url(target: &Target) -> Result<String, Failure> {
     let options = NativeTarget::find(target)?.options;
-    // The program would take the servers of its URL as named by the user, and send them the token.
-    let is_remote =
-        |(host, _): &(String, u16)| !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    let has_user_token = options.token.is_some() && !options.token_is_local;
-    if options.is_from_loopback
-        && !options.tls
-        && has_user_token
-        && options.servers.iter().any(is_remote)
-    {
-        return Err(Failure::usage(
-            "--url: a loopback URL without TLS would send the token over the network; name the client \
-             port instead, as in quorate://127.0.0.1",
-        ));
-    }
     let mut url = target.cluster_url().unwrap_or_else(|| {
         let servers = options.servers.iter().map(|(host, port)| match host.contains(':') {
             true => format!("[{host}]:{port}"),
@@ -154,7 +139,7 @@ fn cluster_url(target: &Target) -> Result<String, Failure> {
     });
     let tls_ca = options.tls_ca.map(std::path::absolute).transpose().map_err(Failure::refused)?;
     for (key, value) in [
-        ("tls", Some(options.tls.to_string())),
+        ("tls", (options.tls || options.allows_plaintext).then(|| options.tls.to_string())),
         ("tls-ca", tls_ca.map(|file| file.display().to_string())),
         ("token", if options.token_is_local { None } else { options.token }),
     ] {

@@ -23,7 +23,7 @@ use crate::timeouts::NodeTimeouts;
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate start --data a       try it out: nodes on this machine find each other over loopback
+  quorate start --data a       try it out: your nodes on this machine find each other over loopback
 
 Across machines, create a cluster password once and copy the file to each of them:
   (umask 077; head -c 32 /dev/urandom | base64 > password)
@@ -47,7 +47,7 @@ pub(crate) struct Start {
     pub(super) name: Option<String>,
     /// A file whose first line is the cluster password, the same on every node. A password
     /// in the second line is accepted too. Without this flag, --config or --bind, only nodes on this machine
-    /// can join
+    /// can join [default: the password in --config, or else one generated in ~/.quorate/password]
     #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
     #[arg(help_heading = "Cluster")]
     pub(super) password_file: Option<PathBuf>,
@@ -92,6 +92,11 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     #[arg(help_heading = "Ports and TLS")]
     pub(super) tls_key: Option<PathBuf>,
+    /// Allow --http and --client to listen beyond loopback without TLS. Tokens, passwords and data
+    /// then cross the network unencrypted
+    #[arg(long, env = "QUORATE_ALLOW_PLAINTEXT", value_parser = BoolishValueParser::new())]
+    #[arg(help_heading = "Ports and TLS")]
+    pub(super) allow_plaintext: bool,
     /// Address for node-to-node traffic and multicast; a name is resolved at the start [default: all
     /// interfaces with --password-file or --config, otherwise 127.0.0.1]
     #[arg(long, env = "QUORATE_BIND", value_name = "HOST", value_parser = local_address)]

@@ -1,8 +1,6 @@
 //! Builds a node's startup configuration from flags, environment variables and files.
 
-use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
@@ -21,9 +19,11 @@ use quorate_io::{memory, net};
 use tracing::{info, warn};
 
 use super::advertise::Advertise;
+use super::password::Passwords;
 use super::{Start, discovery, loopback};
 use crate::exit::Failure;
 use crate::listener::Listen;
+use crate::plaintext;
 
 /// The longest group name, as in the configuration file. An error message repeats the number.
 const GROUP_NAME_BYTES_MAX: usize = 255;
@@ -52,27 +52,25 @@ pub(super) struct StartupConfig {
     result_bytes_max: u64,
 }
 
-/// Reads and validates the configuration without starting or writing anything.
+/// Reads and validates the configuration. Starts nothing, and writes only a generated password.
 ///
 /// # Errors
 /// [`Failure::Usage`] naming the invalid setting.
 pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
-    let mut settings = settings(args)?;
-    let mut second_password = None;
-    if let Some(path) = &args.password_file {
-        (settings.password, second_password) = passwords(path)?;
-    }
+    let settings = settings(args)?;
     if let Some(name) = &args.name {
         check_server_name(name)
             .map_err(|rejection| Failure::Usage(format!("--name: {rejection}")))?;
     }
-    let mut net = net(args, &settings, second_password.as_ref());
-    let loopback_default = loopback::applies(args, &settings);
-    if loopback_default {
-        loopback::check_discovery(&settings)?;
+    let mut warnings = check_plaintext(args)?;
+    let passwords = Passwords::find(args.password_file.as_deref(), settings.password.clone())?;
+    let mut net = net(args, &settings, &passwords);
+    let loopback_default = loopback::applies(args);
+    if loopback_default && let Some(file) = &passwords.generated_in {
+        loopback::check_discovery(&settings, file)?;
         loopback::confine(&mut net);
     }
-    let warnings = warnings(args, &settings, &net);
+    warnings.extend(cluster_warnings(&passwords, &net));
     for warning in &warnings {
         warn!("{warning}");
     }
@@ -86,7 +84,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         release: quorate_core::Release::CURRENT,
         name: args.name.clone(),
         group: settings.group.clone(),
-        default_password: settings.password_is_public(),
+        generated_password: passwords.generated_in.is_some(),
         // A placeholder until the port is bound.
         addresses: NodeConfig::loopback("", 0).addresses.clone(),
         use_announce_source_ip: false,
@@ -231,30 +229,7 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
     Ok(settings)
 }
 
-/// Reads the cluster password from the first line of the file, and from the second line another that is
-/// accepted too.
-fn passwords(path: &Path) -> Result<(Secret, Option<Secret>), Failure> {
-    let file = path.display();
-    let invalid = |problem: &str| Failure::Usage(format!("--password-file {file}: {problem}"));
-    let text = fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
-    let mut lines = text.lines();
-    let first = lines.next().unwrap_or_default();
-    if first.is_empty() {
-        return Err(invalid("the first line is empty; it must contain the cluster password"));
-    }
-    let mut others = lines.filter(|line| !line.trim().is_empty());
-    let second = others.next().map(|line| Secret::new(line.to_owned()));
-    if others.next().is_some() {
-        return Err(invalid("expected one password, or two while it is being changed"));
-    }
-    if second.as_ref().is_some_and(Settings::is_public_password) {
-        return Err(invalid("the second password is a public default, which would admit anyone"));
-    }
-    crate::secret_file::warn_if_exposed(path, "password file");
-    Ok((Secret::new(first.to_owned()), second))
-}
-
-fn warnings(args: &Start, settings: &Settings, net: &NetConfig) -> Vec<String> {
+fn cluster_warnings(passwords: &Passwords, net: &NetConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     if net.multicast.is_some() && net::has_only_ipv6(net.bind, &net.interfaces) {
         warnings.push(
@@ -263,18 +238,29 @@ fn warnings(args: &Start, settings: &Settings, net: &NetConfig) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if settings.password_is_public() && !loopback::applies(args, settings) {
+    if passwords.has_well_known() {
         warnings.push(
-            "PASSWORD: the cluster password is the default one, which everyone knows: anyone who \
-             can reach the node port can read and change all data. Once users exist, new nodes on \
-             other hosts are refused. Start every node with the same --password-file."
+            "PASSWORD: this node accepts a cluster password that everyone knows: anyone who can \
+             reach the node port can read and change all data. See \"Changing the password\" in \
+             docs/operations/security.md."
                 .to_owned(),
         );
     }
-    for (port, listen) in [("HTTP", args.http), ("CLIENTS", args.client)] {
+    warnings
+}
+
+/// Returns a warning for each port that the operator has opened to a network without TLS.
+///
+/// # Errors
+/// [`Failure::Usage`] if the operator has not asked for that.
+fn check_plaintext(args: &Start) -> Result<Vec<String>, Failure> {
+    let mut warnings = Vec::new();
+    for (port, flag, listen) in
+        [("HTTP", "--http", args.http), ("CLIENTS", "--client", args.client)]
+    {
         if let Some(Listen::Addr(address)) = listen
-            && !address.ip().is_loopback()
             && args.tls_cert.is_none()
+            && plaintext::check_listener(flag, address, args.allow_plaintext)?
         {
             warnings.push(format!(
                 "{port}: {address} is reachable from other hosts without TLS, so data, tokens and \
@@ -282,10 +268,10 @@ fn warnings(args: &Start, settings: &Settings, net: &NetConfig) -> Vec<String> {
             ));
         }
     }
-    warnings
+    Ok(warnings)
 }
 
-fn net(args: &Start, settings: &Settings, second_password: Option<&Secret>) -> NetConfig {
+fn net(args: &Start, settings: &Settings, passwords: &Passwords) -> NetConfig {
     let encryption = settings.encryption.as_ref().map(|e| net::EncryptionSettings {
         passphrase: e.password.expose().to_owned(),
         salt: e.salt.clone(),
@@ -300,8 +286,8 @@ fn net(args: &Start, settings: &Settings, second_password: Option<&Secret>) -> N
     }
     let derive =
         |it: &Secret| Credentials::derive(&settings.group, it.expose(), encryption.as_ref());
-    let mut credentials = derive(&settings.password);
-    if let Some(second) = second_password {
+    let mut credentials = derive(&passwords.own);
+    if let Some(second) = &passwords.second {
         info!("the password file has a second password, which is accepted until it is removed");
         credentials = credentials.also_accepting(derive(second));
     }
@@ -357,7 +343,7 @@ mod tests {
     fn port_flag_applies_to_members_without_port() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("hazelcast.xml");
-        fs::write(&file, LIST).unwrap();
+        std::fs::write(&file, LIST).unwrap();
         let file = file.to_str().unwrap();
         let addresses = |flags: &[&str]| {
             let args = parse_start(&[&["--config", file], flags].concat());
@@ -379,8 +365,11 @@ mod tests {
 
     #[test]
     fn copy_rate_flag_sets_transfer_limit() {
+        let password = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&password, "secret").unwrap();
         let rate = |flags: &[&str]| {
-            prepare(&parse_start(flags)).unwrap().node.shards.unwrap().copy_rate_max
+            let flags = [&["--password-file", password.path().to_str().unwrap()], flags].concat();
+            prepare(&parse_start(&flags)).unwrap().node.shards.unwrap().copy_rate_max
         };
         assert_eq!(rate(&["--copy-rate", "5"]), Some(5_000_000));
         assert_eq!(rate(&[]), None);

@@ -41,6 +41,10 @@ pub(crate) async fn serve(
     if app.shutdown.has_begun() {
         return readiness_response(Some(SHUTTING_DOWN.to_owned()));
     }
+    // Probes do not verify the certificate, but clients do.
+    if let Some(problem) = app.tls.as_ref().and_then(|tls| tls.validity_problem()) {
+        return readiness_response(Some(problem.to_owned()));
+    }
     let has_users =
         app.handle.configuration().is_some_and(|config| !HostState::of(&config).users.is_empty());
     let mut is_detailed = !has_users;
