@@ -48,13 +48,18 @@ impl Namespace {
     /// Builds a command that runs `program` in this namespace. `ip netns exec` replaces itself with
     /// the program, so the child's process id is the program's.
     pub(crate) fn command(&self, program: &Path) -> Command {
-        if !self.isolated {
-            return Command::new(program);
+        let mut command = Command::new(if self.isolated { Path::new("ip") } else { program });
+        // These steer the tests or name the developer's cluster, and a node would report them.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"QUORATE_") {
+                command.env_remove(name);
+            }
         }
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.name]).arg(program);
-        // Nobody else is on the networks of a lab.
-        command.env("QUORATE_ALLOW_PLAINTEXT", "true");
+        if self.isolated {
+            command.args(["netns", "exec", &self.name]).arg(program);
+            // Nobody else is on the networks of a lab.
+            command.env("QUORATE_ALLOW_PLAINTEXT", "true");
+        }
         command
     }
 
