@@ -322,6 +322,10 @@ counts! {
     Backups = "backups",
     /// A restore from a file was requested.
     ContentRestores = "content-restores",
+    /// A database that was created with content went into service.
+    LoadsFinished = "loads-finished",
+    /// A client's request was answered while its database was loading.
+    RequestsWhileLoading = "requests-while-loading",
     /// A read ran without passing through its node.
     DirectReads = "direct-reads",
     /// An application read the copy on its own host.

@@ -215,6 +215,26 @@ fn restore_accepts_a_backup_and_rejects_garbage() {
 }
 
 #[test]
+fn import_serves_no_client_before_its_content_whenever_its_server_crashes() {
+    let (mut finished, mut refused) = (0, 0);
+    for seed in 0..6 {
+        let import = || DatabaseRequest::Import(DatabaseRules::default(), RestoreSource::Empty);
+        let script = vec![
+            at(5_000, DatabaseRequest::Drop.sent_to(1, 0)),
+            at(6_000, import().sent_to(1, 0)),
+            at(6_010 + seed * 20, Action::Crash { hosts: 0b10, power: true, down: 200_000_000 }),
+            at(9_000, import().sent_to(0, 0)),
+            at(10_000, import().sent_to(2, 0)),
+        ];
+        let (report, _) = run_plan(scripted(seed, script), Options::default());
+        assert!(report.is_clean() && report.is_healthy, "seed {seed}: {:?}", report.violation);
+        finished += report.counts["loads-finished"];
+        refused += report.counts["requests-while-loading"];
+    }
+    assert!(finished > 0 && refused > 0, "{finished} imports, {refused} requests");
+}
+
+#[test]
 fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
     let request = |ms, request: DatabaseRequest| at(ms, request.sent_to(1, 0));
     let poison = || at(4_000, Action::PoisonEntry { host: 0 });

@@ -72,7 +72,8 @@ impl Manifest {
     /// The manifest of `config`.
     #[must_use]
     pub fn of(config: &Configuration) -> Self {
-        let databases = config.databases.iter().map(|(name, database)| {
+        let loaded = config.databases.iter().filter(|(name, _)| !config.loads.contains(name));
+        let databases = loaded.map(|(name, database)| {
             let logs = database.shards.iter().map(|(name, shard)| (name.clone(), shard.log));
             let rules = DatabaseRules::of(database);
             (name.clone(), DatabaseManifest { rules, logs: logs.collect() })

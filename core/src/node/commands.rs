@@ -9,7 +9,7 @@ use super::host::ShardHost;
 use super::shards::owner_commands::{Assignment, Completion};
 use super::shards::sql_router::shard_named;
 use super::{Command, CommandError, CommandReply};
-use crate::configuration::{MAIN, OperatorChange, Rejection};
+use crate::configuration::{ConfigCommand, MAIN, OperatorChange, Rejection};
 use crate::engine::Pace;
 use crate::ids::{CommandId, NodeId};
 use crate::shard::{Upload, shard_id};
@@ -33,6 +33,10 @@ impl ShardHost {
         if matches!(command, Command::Merge { .. }) {
             self.inspector(cluster).check_merge().map_err(ClusterError::Merge)?;
         }
+        if let Command::BeginLoad { id, .. } = command {
+            self.loads.begin(id);
+        }
+        let loader = self.id;
         let mut pass =
             |command| cluster.handle(self.now, ClusterInput::Command { id, command }, self);
         let change = |server, change| ClusterCommand::ChangeServer { server, change };
@@ -43,6 +47,15 @@ impl ShardHost {
             }
             Command::Merge { into } => pass(ClusterCommand::Merge { into }),
             Command::Change(command) => pass(ClusterCommand::Change(command.into())),
+            Command::BeginLoad { name, id, rules } => {
+                let command = ConfigCommand::BeginLoad { name, id, rules, loader };
+                pass(ClusterCommand::Change(command.into()))
+            }
+            Command::EndLoad { id: database } => {
+                self.loads.end(database);
+                let version = self.common.view(cluster).config_version();
+                self.common.context(cluster).reply(id, CommandReply::Done { version });
+            }
             Command::RemoveServer { server } => pass(change(server, OperatorChange::Remove)),
             Command::Drain { server, is_draining } => {
                 pass(change(server, OperatorChange::Drain(is_draining)))
@@ -129,18 +142,22 @@ impl ShardHost {
         timeout: Duration,
     ) -> Result<(), CommandError> {
         let is_snapshot = task == OwnerTask::BackupSnapshot;
-        let target =
-            match shard_named(&self.common.view(cluster), &database, shard.as_deref(), false) {
-                Ok(target) => shard_id(target),
-                Err(RequestError::UnknownDatabase { .. }) if is_snapshot => {
-                    return Err(Rejection::UnknownDatabase { name: database }.into());
-                }
-                Err(RequestError::UnknownShard { .. }) if is_snapshot => {
-                    let shard = shard.unwrap_or_else(|| MAIN.to_owned());
-                    return Err(Rejection::UnknownShard { database, shard }.into());
-                }
-                Err(error) => return Err(error.into()),
-            };
+        let (cx, name) = (&self.common.view(cluster), shard.as_deref());
+        let named = match (task, self.loads.shard(cx, &database, name)) {
+            (OwnerTask::Restore(_), Some(loading)) => Ok(loading),
+            _ => shard_named(cx, &database, name, false),
+        };
+        let target = match named {
+            Ok(target) => shard_id(target),
+            Err(RequestError::UnknownDatabase { .. }) if is_snapshot => {
+                return Err(Rejection::UnknownDatabase { name: database }.into());
+            }
+            Err(RequestError::UnknownShard { .. }) if is_snapshot => {
+                let shard = shard.unwrap_or_else(|| MAIN.to_owned());
+                return Err(Rejection::UnknownShard { database, shard }.into());
+            }
+            Err(error) => return Err(error.into()),
+        };
         if self.owner_commands.len() >= self.common.node_config.cluster_limits.commands_max {
             return Err(CommandError::Cluster(ClusterError::Busy));
         }

@@ -21,6 +21,7 @@ use super::shards::direct_reads::PermitPublisher;
 use super::shards::duties::ShardDuties;
 use super::shards::imports::Imports;
 use super::shards::known_owners::KnownOwners;
+use super::shards::loads::RunningLoads;
 use super::shards::local_reads::LocalReads;
 use super::shards::owner_commands::OwnerCommands;
 use super::shards::pending::PendingLogs;
@@ -70,6 +71,7 @@ pub(super) struct ShardHost {
     pub(super) copies: Copies,
     pub(super) verifications: Verifications,
     pub(super) restores: Restores,
+    pub(super) loads: RunningLoads,
     pub(super) backups: Backups,
     pub(super) owner_commands: OwnerCommands,
     pub(super) barriers: Barriers,
@@ -105,6 +107,7 @@ impl ShardHost {
             copies: Copies::default(),
             verifications: Verifications::default(),
             restores: Restores::default(),
+            loads: RunningLoads::default(),
             backups: Backups::default(),
             owner_commands: OwnerCommands::default(),
             barriers: Barriers::default(),
@@ -433,6 +436,9 @@ impl ShardHost {
         if let Some(command) = self.backups.drive(&mut self.common.context(cluster)) {
             cluster.handle_host(HostInput::Change(command.into()), self);
         }
+        for command in self.loads.drive(&self.common.view(cluster)) {
+            cluster.handle_host(HostInput::Change(command.into()), self);
+        }
         self.stats.drive(&mut self.common.context(cluster));
         let check =
             BarrierCheck::new(cluster, &self.common.node_config, &self.common.shards, &self.copies);
@@ -459,6 +465,7 @@ impl ShardHost {
             self.owner_commands.next(),
             self.verifications.next(),
             self.restores.next(),
+            self.loads.next(&self.common.view(cluster)),
             self.stats.next(),
             self.space.next(),
             self.backups.next(),

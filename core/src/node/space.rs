@@ -203,6 +203,12 @@ impl SpaceManager {
         has_changed
     }
 
+    /// Brings the next pass forward, because an operator who drops a database on a full disk needs
+    /// its space at once.
+    pub(super) fn on_shard_archived(&mut self, now: Time) {
+        self.next_pass = self.next_pass.min(now);
+    }
+
     /// Records that `node` has asked this node to reclaim space.
     pub(super) fn on_request(&mut self, node: NodeId, number: u64) {
         if self.measured.is_some() {

@@ -186,7 +186,7 @@ impl CopyFiles {
         }
         if let Some(live) = live {
             archive_eviction::write_shard_name(&shard.join(live.to_string()), name);
-        } else if exists(&shard)? {
+        } else if exists(&self.shards())? {
             remove_dir(&shard)?;
             // The log is deleted next, so a directory that reappeared after a power loss would be
             // orphaned.

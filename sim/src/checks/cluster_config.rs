@@ -154,11 +154,16 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         | Command::BackupSnapshot { .. }
         | Command::CollectStats { .. }
         | Command::Cancel { .. }
+        | Command::EndLoad { .. }
         | Command::Barrier { .. }
         | Command::AnnounceStop { .. }
         | Command::Merge { .. } => true,
         Command::Change(ConfigCommand::CreateDatabase { name, .. }) => {
             config.databases.contains_key(name)
+        }
+        Command::BeginLoad { name, .. } => config.loads.contains(name),
+        Command::Change(ConfigCommand::FinishLoad { name, .. }) => {
+            config.databases.contains_key(name) && !config.loads.contains(name)
         }
         Command::Change(ConfigCommand::DropDatabase { name }) => {
             !config.databases.contains_key(name)

@@ -123,6 +123,8 @@ pub enum DatabaseRequest {
     BackUp(#[serde(deserialize_with = "shard")] ShardName),
     /// Restores a shard from a file.
     Restore(#[serde(deserialize_with = "shard")] ShardName, RestoreSource),
+    /// Creates the database with these rules, and with such a file in each shard.
+    Import(DatabaseRules, RestoreSource),
 }
 
 impl DatabaseRequest {

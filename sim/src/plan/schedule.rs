@@ -4,6 +4,8 @@
 use quorate_core::configuration::{Registration, Role};
 use serde::{Deserialize, Serialize};
 
+use quorate_core::configuration::DatabaseRules;
+
 use super::databases::{DATABASES, SHARDS, rules, shard_rules};
 use super::{
     Action, CrashPoint, DatabasePlan, DatabaseRequest, FaultPlan, IsolatedHost, OperatorPlan,
@@ -73,12 +75,24 @@ fn avoid_creates_on_isolated_hosts(databases: &DatabasePlan, actions: &mut [Sche
         let Action::Request { host, order } = action else { continue };
         let creates = match order {
             OperatorRequest::Create(_) => true,
-            OperatorRequest::Database(_, order) => matches!(**order, DatabaseRequest::Create(_)),
+            OperatorRequest::Database(_, order) => {
+                matches!(**order, DatabaseRequest::Create(_) | DatabaseRequest::Import(..))
+            }
             _ => false,
         };
         if creates && is_isolated(*at, *host) {
             *host = (0..).find(|other| !is_isolated(*at, *other)).unwrap_or(*host);
         }
+    }
+}
+
+/// The request that creates a database. In a plan with restores, three in four are imports, and one
+/// of those three fails. `choice` is any number that varies.
+fn creation(plan: &DatabasePlan, rules: DatabaseRules, choice: u64) -> DatabaseRequest {
+    match (plan.restore_every_ms, choice % 4) {
+        (0, _) | (_, 0) => DatabaseRequest::Create(rules),
+        (_, 1) => DatabaseRequest::Import(rules, RestoreSource::Garbage),
+        _ => DatabaseRequest::Import(rules, RestoreSource::Empty),
     }
 }
 
@@ -262,7 +276,11 @@ impl<'a> ActionGenerator<'a> {
             for (number, rules) in (0..).zip(&databases.databases) {
                 let at = (1_500 + round * 2_500) * MS + self.rng.below(1_000 * MS);
                 let host = self.host();
-                self.push(at, DatabaseRequest::Create(rules.clone()).sent_to(host, number));
+                let request = match round {
+                    0 | 1 => creation(databases, rules.clone(), at),
+                    _ => DatabaseRequest::Create(rules.clone()),
+                };
+                self.push(at, request.sent_to(host, number));
             }
         }
         let (every_ms, weights) = (databases.request_every_ms, &databases.request_weights);
@@ -352,7 +370,7 @@ impl<'a> ActionGenerator<'a> {
         let (host, target) = (self.host(), self.host());
         let hosts = &self.plan.hosts;
         let request = match kind {
-            "create" => DatabaseRequest::Create(rules(&mut self.rng, hosts)),
+            "create" => creation(databases, rules(&mut self.rng, hosts), (host + target) as u64),
             "drop" => DatabaseRequest::Drop,
             "configure" => {
                 let drop = self.rng.one_in(4);

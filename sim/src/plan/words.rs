@@ -273,6 +273,7 @@ fn request(receiver: &str, order: &OperatorRequest, target: &dyn Fn(usize) -> St
 fn database_task(db: &str, request: &DatabaseRequest, target: &dyn Fn(usize) -> String) -> String {
     match *request {
         DatabaseRequest::Create(_) => format!("create the database {db}"),
+        DatabaseRequest::Import(..) => format!("create the database {db} from files"),
         DatabaseRequest::Drop => format!("drop the database {db}"),
         DatabaseRequest::Configure(_, false) => format!("replace the rules of {db}"),
         DatabaseRequest::Configure(_, true) => {

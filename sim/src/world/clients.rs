@@ -404,6 +404,7 @@ impl World {
             return unexpected("it was sent to another process");
         }
         self.check_reply_time(&request, reply)?;
+        self.check_loaded(&request, reply)?;
         self.check_space_refusal(&request, reply)?;
         self.check_refusal(&request, reply)?;
         if request.client.is_some() && request.op.is_some() {

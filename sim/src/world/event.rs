@@ -68,6 +68,8 @@ pub(crate) enum SimEvent {
     LocalRead { host: usize, client: usize, key: i64 },
     /// An operator who has begun to drain a server asks this host for the progress.
     AwaitDrain(usize),
+    /// The import of this database checks whether it can continue.
+    ImportStep(quorate_core::DatabaseId),
     /// A consumer of a change feed may send its next read.
     ConsumerTurn(usize),
     /// An exactly-once operation is due for its next attempt, unless a later turn was scheduled.

@@ -31,6 +31,7 @@ mod interactive;
 mod intruder;
 mod layouts;
 mod leadership;
+mod loads;
 mod local_reads;
 mod operator;
 mod outputs;
@@ -139,6 +140,7 @@ pub(crate) struct World {
     probes: Probes,
     recoveries: recovery::Recoveries,
     refusals: refusals::Refusals,
+    imports: loads::Imports,
     faults: fault_record::FaultRecord,
     /// Set in a liveness run.
     service: Option<Service>,
@@ -220,6 +222,7 @@ impl World {
             probes: Probes::default(),
             recoveries: recovery::Recoveries::default(),
             refusals: refusals::Refusals::default(),
+            imports: loads::Imports::default(),
             faults: fault_record::FaultRecord::default(),
             service: plan.liveness.map(|liveness| Service::new(liveness, plan.faults_until)),
             budget_exceeded_by: plan.misconfiguration(),
@@ -368,6 +371,7 @@ impl World {
             SimEvent::LocalRead { host, client, key } => self.read_locally(host, client, key)?,
             SimEvent::ReadBack { client, key } => self.read_back(client, key)?,
             SimEvent::AwaitDrain(host) => self.await_drain(host)?,
+            SimEvent::ImportStep(id) => self.step_import(id)?,
             SimEvent::ConsumerTurn(consumer) => self.consumer_turn(consumer)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,

@@ -279,6 +279,7 @@ impl World {
             // `World::build_command`.
             DatabaseRequest::BackUp(_)
             | DatabaseRequest::Restore(..)
+            | DatabaseRequest::Import(..)
             | DatabaseRequest::Sync(..) => {
                 return None;
             }

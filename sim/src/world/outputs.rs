@@ -592,7 +592,8 @@ impl World {
         if let CommandReply::Done { version } = reply {
             self.counts.add(Count::Acknowledged);
             // A node that stops without ever having been a member has no version to report.
-            if !matches!(command, Command::Stop | Command::Cancel { .. }) {
+            if !matches!(command, Command::Stop | Command::Cancel { .. } | Command::EndLoad { .. })
+            {
                 self.defer(DeferredCheck::CommandAck(Box::new(command), *version, since));
             }
         }

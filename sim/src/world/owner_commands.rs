@@ -49,6 +49,7 @@ impl World {
         reply: &CommandReply,
     ) -> CheckResult {
         let id = id.0 - ID_OFFSET;
+        self.imports.on_reply(id, reply);
         let unexpected = || {
             let detail = format!("host {host} replies to request {id} with {reply:?}");
             Violation::new("unexpected-reply", detail)

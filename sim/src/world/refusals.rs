@@ -89,8 +89,12 @@ impl World {
         let is_in_session = matches!(request.op, Some(Op::IdempotentWrite(_)));
         let is_limited = is_in_session && has_small_sessions
             || self.plan.node_limits.sql_requests_max < NodeLimits::default().sql_requests_max;
+        // The error itself explains the refusal of a database that is being imported.
+        let shard = self.config_at(request.process.host).and_then(|config| config.shard_of(log));
+        let is_loading = shard.is_some_and(|it| it.config.loads.contains(it.database_name));
         let error = match reply {
             Reply::Failed(RequestError::Busy) if is_limited => return Ok(()),
+            Reply::Failed(RequestError::Unavailable(_)) if is_loading => return Ok(()),
             Reply::Failed(error) if is_refusal(error) => error,
             _ => {
                 self.refusals.outages.remove(&key);

@@ -7,8 +7,8 @@ use quorate_core::sql::{Position, Statement, Value};
 use quorate_core::{Command, Index, LogId};
 
 use super::World;
-use crate::checks::damage;
 use crate::checks::workloads::Operation;
+use crate::checks::{ShardKey, damage};
 use crate::counts::Count;
 use crate::disk::DirId;
 use crate::outcome::{CheckResult, Violation};
@@ -21,8 +21,11 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The table whose rows make each restore file unique.
 const MARKER_TABLE: &str = "m";
 
+/// A shard, the number of the file that was uploaded for it, and the command that restores it.
+type Restore = (ShardKey, u64, Command);
+
 impl World {
-    /// Executes a backup or restore request. Returns false for any other request.
+    /// Executes a backup, restore or import request. Returns false for any other request.
     pub(super) fn handle_backup_or_restore(
         &mut self,
         host: usize,
@@ -33,7 +36,11 @@ impl World {
         match request {
             DatabaseRequest::BackUp(shard) => self.back_up_shard(host, &name, shard)?,
             DatabaseRequest::Restore(shard, source) => {
-                self.restore_shard(host, name, shard, *source)?
+                let restore = self.prepare_restore(host, name, shard, *source)?;
+                restore.into_iter().try_for_each(|it| self.submit_restore(host, it))?
+            }
+            DatabaseRequest::Import(rules, source) => {
+                self.begin_import(host, name, rules.clone(), *source)?
             }
             _ => return Ok(false),
         }
@@ -80,15 +87,16 @@ impl World {
         Ok(())
     }
 
-    fn restore_shard(
+    /// Uploads a file to a host, unless the host would refuse it.
+    pub(super) fn prepare_restore(
         &mut self,
         host: usize,
         database: String,
-        shard: &'static str,
+        shard: &str,
         content: RestoreSource,
-    ) -> CheckResult {
+    ) -> Result<Option<Restore>, Violation> {
         let found = self.shard_at(host, &database, shard).zip(self.hosts[host].dir);
-        let Some((target, dir)) = found else { return Ok(()) };
+        let Some((target, dir)) = found else { return Ok(None) };
         let number = self.clients.next();
         let tier = self.plan.tier;
         let marked = |file| tier.edit_file(file, &mut |copy| add_marker_row(copy, number));
@@ -96,7 +104,7 @@ impl World {
             RestoreSource::Garbage => Ok(b"rubbish".to_vec()),
             RestoreSource::Empty => marked(None),
             RestoreSource::Backup(ago) => {
-                let Some(file) = self.backups.iter().rev().nth(ago) else { return Ok(()) };
+                let Some(file) = self.backups.iter().rev().nth(ago) else { return Ok(None) };
                 marked(Some(file))
             }
         };
@@ -104,19 +112,24 @@ impl World {
             file.map_err(|fault| Violation::new("backup-not-restorable", fault.to_string()))?;
         // The server refuses an upload that would reach into the log reserve.
         if self.measure(host).is_some_and(|space| space.spare() < file.len() as u64) {
-            return Ok(());
+            return Ok(None);
         }
         if let Some(copy) = tier.read_file(&file) {
             self.checks.record_upload(target, number, &copy);
         }
         if !self.disks.get_mut(dir).volume.upload(target.1, number, file) {
-            return Ok(());
+            return Ok(None);
         }
         self.counts.add(Count::ContentRestores);
         let (shard, timeout) = (Some(shard.to_owned()), RESTORE_TIMEOUT);
-        let command = (Command::Restore { database, shard, upload: number, timeout }, timeout);
-        self.submit_owner_command((host, None), target, Operation::Restore(number), command)?;
-        Ok(())
+        Ok(Some((target, number, Command::Restore { database, shard, upload: number, timeout })))
+    }
+
+    pub(super) fn submit_restore(&mut self, host: usize, restore: Restore) -> CheckResult {
+        let (target, number, command) = restore;
+        let command = (command, RESTORE_TIMEOUT);
+        self.submit_owner_command((host, None), target, Operation::Restore(number), command)
+            .map(drop)
     }
 }
 

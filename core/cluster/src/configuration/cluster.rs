@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DatabaseMap, HostValue, ImportReservation, Namesake, Registration, Role, Server};
+use super::{
+    DatabaseMap, HostValue, ImportReservation, Loads, Namesake, Registration, Role, Server,
+};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 use crate::version::ClusterVersion;
 
@@ -132,6 +134,9 @@ pub struct Configuration {
     /// [`ClusterVersion::SAFE_DEFAULTS`].
     #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
     pub namesakes: BTreeMap<NodeId, Namesake>,
+    /// The databases that have no content yet. Empty before [`ClusterVersion::SAFE_DEFAULTS`].
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub loads: Loads,
 }
 
 /// The point at which a recovery has replaced a cluster.

@@ -208,6 +208,13 @@ pub enum ConfigCommand {
     /// Records that `node` has run beside the server `holder` under the same name, so that it never
     /// replaces that server. Needs [`ClusterVersion::SAFE_DEFAULTS`].
     RecordNamesake { node: NodeId, holder: NodeId },
+
+    /// Creates a database that is [loading](super::Loads) until `loader` has supplied its content.
+    BeginLoad { name: String, id: DatabaseId, rules: Box<DatabaseRules>, loader: NodeId },
+    /// Puts a loading database into service.
+    FinishLoad { name: String, id: DatabaseId },
+    /// Drops a database if it is still loading.
+    AbandonLoad { name: String, id: DatabaseId },
 }
 
 impl ConfigCommand {
@@ -217,6 +224,9 @@ impl ConfigCommand {
             self,
             Self::Operator { .. }
                 | Self::CreateDatabase { .. }
+                | Self::BeginLoad { .. }
+                | Self::FinishLoad { .. }
+                | Self::AbandonLoad { .. }
                 | Self::DropDatabase { .. }
                 | Self::Configure { .. }
                 | Self::AddShard { .. }
@@ -235,6 +245,7 @@ impl ConfigCommand {
     pub(crate) fn is_unsafe_to_retry(&self) -> bool {
         match self {
             Self::CreateDatabase { .. }
+            | Self::BeginLoad { .. }
             | Self::DropDatabase { .. }
             | Self::AddShard { .. }
             | Self::DropShard { .. }
@@ -245,12 +256,17 @@ impl ConfigCommand {
         }
     }
 
-    /// Whether the command can grow the encoded configuration by more than a few bytes. These are
-    /// also the commands that the host's rules see.
+    /// Whether the host's rules see the command.
+    pub(super) fn concerns_host(&self) -> bool {
+        self.may_grow_config() || matches!(self, Self::DropDatabase { .. })
+    }
+
+    /// Whether the command can grow the encoded configuration by more than a few bytes.
     pub(super) fn may_grow_config(&self) -> bool {
         matches!(
             self,
             Self::CreateDatabase { .. }
+                | Self::BeginLoad { .. }
                 | Self::Configure { .. }
                 | Self::AddShard { .. }
                 | Self::SetOwner { .. }

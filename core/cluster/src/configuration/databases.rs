@@ -347,6 +347,7 @@ fn database<'a>(
     name: &str,
     id: DatabaseId,
 ) -> Result<&'a Database, Rejection> {
+    config.loads.check_loaded(name)?;
     match config.databases.get(name) {
         Some(database) if database.id == id => Ok(database),
         Some(_) => Err(Rejection::DatabaseRecreated { name: name.to_owned() }),

@@ -5,7 +5,7 @@ use super::validation::Validation;
 use super::{
     Addresses, Applied, ConfigCommand, Configuration, Database, DatabaseChange, Defaults,
     HostRules, Rejection, Server, archiving, bootstrap, check_server_name, databases, import,
-    merge, namesakes, placer, servers, shard_recovery, upgrade,
+    loading, merge, namesakes, placer, servers, shard_recovery, upgrade,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
@@ -57,7 +57,7 @@ pub fn apply(
     {
         return Err(Rejection::ImportMismatch);
     }
-    let applied = if command.may_grow_config() {
+    let applied = if command.concerns_host() {
         // Work on a copy, because the host's rules or the size may still reject the command.
         let mut trial = config.clone();
         let applied = transition(&mut trial, command)?;
@@ -69,6 +69,7 @@ pub fn apply(
         transition(config, command)?
     };
     if applied == Applied::Changed {
+        loading::discard_orphans(config);
         config.version = config.version.next();
         let count = u32::try_from(config.servers.len()).unwrap_or(u32::MAX);
         config.expect_met = config.expect_met || count >= config.defaults.expect;
@@ -141,6 +142,7 @@ fn initial_config(
         predecessor: None,
         host_state: None,
         namesakes: Default::default(),
+        loads: Default::default(),
     }
 }
 
@@ -173,7 +175,12 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         MovesEnded { logs, observed_version } => {
             Ok(databases::end_moves(config, logs, *observed_version))
         }
-        RecoverShards { shards, absent } => shard_recovery::recover(config, shards, absent),
+        RecoverShards { shards, absent } => {
+            let before = config.databases.clone();
+            let applied = shard_recovery::recover(config, shards, absent)?;
+            loading::discard_recovered(config, &before);
+            Ok(applied)
+        }
         Absorb { cluster } => merge::absorb(config, *cluster),
         WithdrawAbsorb { cluster } => Ok(merge::withdraw(config, *cluster)),
         Absorbed { cluster } => merge::mark_absorbed(config, *cluster),
@@ -181,13 +188,22 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         Reserve { cluster, reservation } => import::reserve(config, *cluster, reservation),
         Release { cluster, attempt } => import::release(config, *cluster, *attempt),
         DissolveImporting { into, addresses, databases, archived, .. } => {
+            config.loads.check_none()?;
             import::dissolve(config, *into, addresses, databases, archived)
         }
         Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
-        Recover { cluster, survivors } => merge::recover(config, *cluster, survivors),
+        Recover { cluster, survivors } => {
+            merge::recover(config, *cluster, survivors).inspect(|_| loading::drop_all(config))
+        }
         SetTieBreakers(names) => servers::set_tie_breakers(config, names),
         // Only the host's rules know what it means.
         Host { .. } => Ok(Applied::Unchanged),
+        BeginLoad { name, id, rules, loader } => {
+            loading::begin(config, (name, *id, rules), *loader)
+        }
+        FinishLoad { name, id } => loading::finish(config, name, *id),
+        AbandonLoad { name, id } => Ok(loading::abandon(config, name, *id)),
+        DropDatabase { name } if config.loads.contains(name) => Ok(loading::discard(config, name)),
         DropDatabase { name } => match config.databases.remove(name) {
             true => Ok(Applied::Changed),
             false => import::drop_reserved_name(config, name)

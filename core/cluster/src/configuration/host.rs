@@ -28,8 +28,8 @@ pub trait HostRules: std::fmt::Debug + Sync {
     /// The [`Configuration::host_state`] after `command`. `config` already shows what the command
     /// does to the cluster's own part, but still has its old version.
     ///
-    /// Besides [`ConfigCommand::Host`], this sees every command that can make the configuration
-    /// grow, and so all that carry a database's rules. It never sees `Bootstrap`. For a command
+    /// Besides [`ConfigCommand::Host`], this sees `DropDatabase` and every command that can make the
+    /// configuration grow, and so all that carry a database's rules. It never sees `Bootstrap`. For a command
     /// that does not concern the host, it must return the state as it is, because `None` deletes
     /// it.
     ///

@@ -349,6 +349,15 @@ pub enum Rejection {
     /// A feature was to be used before the cluster version allows it.
     #[error("this needs cluster version {needed}; nothing was changed")]
     NotFinalized { needed: ClusterVersion },
+    /// The database is [loading](super::Loads).
+    #[error("database '{name}' is being imported; try again when that has ended")]
+    Loading { name: String },
+    /// A load was to be finished after its database had been dropped.
+    #[error(
+        "the import of '{name}' has ended, because the database was dropped or the importing server \
+         was away; nothing was changed"
+    )]
+    LoadAbandoned { name: String },
 }
 
 fn masters_by_zone(zones: &BTreeMap<String, usize>) -> String {

@@ -24,7 +24,10 @@ impl Configuration {
     pub(crate) fn check_gate(&self, command: &ConfigCommand) -> Result<(), Rejection> {
         let needed = match *command {
             ConfigCommand::Host { needs, .. } => needs,
-            ConfigCommand::RecordNamesake { .. } => ClusterVersion::SAFE_DEFAULTS,
+            ConfigCommand::RecordNamesake { .. }
+            | ConfigCommand::BeginLoad { .. }
+            | ConfigCommand::FinishLoad { .. }
+            | ConfigCommand::AbandonLoad { .. } => ClusterVersion::SAFE_DEFAULTS,
             _ => return Ok(()),
         };
         if needed > self.cluster_version { Err(Rejection::NotFinalized { needed }) } else { Ok(()) }

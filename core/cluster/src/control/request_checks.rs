@@ -98,7 +98,9 @@ pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Optio
     // that has shrunk since can still create one. Test:
     // `expect_does_not_apply_again_after_the_only_database_is_dropped`.
     let is_first = config.last_log == LogId::CONFIGURATION;
-    if !is_first || !matches!(command, ConfigCommand::CreateDatabase { .. }) {
+    let creates =
+        matches!(command, ConfigCommand::CreateDatabase { .. } | ConfigCommand::BeginLoad { .. });
+    if !is_first || !creates {
         return None;
     }
     let present = config.servers.keys().filter(|id| knows_its_membership(raft, **id)).count();

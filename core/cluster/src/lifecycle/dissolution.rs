@@ -129,8 +129,10 @@ pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<
 /// Whether this cluster has or reserves a database. Unapplied entries count, because they may be
 /// committed without this node's knowledge. So do those that this release cannot decode.
 fn may_hold_databases(cx: &LifecycleContext) -> bool {
-    use ConfigCommand::{CreateDatabase, Reserve};
-    let adds = |command| matches!(command, None | Some(CreateDatabase { .. } | Reserve { .. }));
+    use ConfigCommand::{BeginLoad, CreateDatabase, Reserve};
+    let adds = |command| {
+        matches!(command, None | Some(CreateDatabase { .. } | BeginLoad { .. } | Reserve { .. }))
+    };
     cx.cluster_config.as_ref().is_some_and(|config| config.database_count_with_reserved() > 0)
         || unapplied_commands(&cx.view()).any(adds)
 }

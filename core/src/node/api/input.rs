@@ -226,6 +226,22 @@ pub enum Command {
     },
     /// Plan a recovery, or begin to carry an approved plan out.
     Recover(crate::recovery::RecoveryRequest),
+    /// Creates a database that accepts no request but a [`Command::Restore`] through this node,
+    /// until [`ConfigCommand::FinishLoad`]. Whatever the reply, [`Command::EndLoad`] must follow.
+    BeginLoad {
+        /// The name of the new database.
+        name: String,
+        /// A random id for it.
+        id: crate::ids::DatabaseId,
+        /// Its settings and shards.
+        rules: Box<crate::configuration::DatabaseRules>,
+    },
+    /// Ends the work on a load. The node then drops the database unless it has been finished, as it
+    /// does after a restart.
+    EndLoad {
+        /// The id that [`Command::BeginLoad`] gave.
+        id: crate::ids::DatabaseId,
+    },
     /// Propose a change to the cluster configuration.
     Change(ConfigCommand),
 }

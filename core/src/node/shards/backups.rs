@@ -353,10 +353,11 @@ impl Backups {
     /// Starts and ends archivers as this node gains and loses shards.
     fn follow_ownership(&mut self, cx: &mut Context, settings: BackupSettings) {
         let Some(cluster) = cx.identity.known_cluster() else { return };
-        // Until a restoration has finished, the shards hold nothing that its source lacks.
+        // Until a restoration or a load has finished, the shards hold nothing that its source lacks.
         let is_restoring =
             cx.cluster_config.is_some_and(|config| HostState::of(config).restoration.is_some());
         for log in Vec::from_iter(self.active.keys().copied()) {
+            let is_restoring = is_restoring || cx.is_loading(log);
             let Some(shard) = cx.shards.bookkeeping(log) else {
                 self.active.remove(&log);
                 continue;

@@ -73,6 +73,11 @@ impl DroppedLogs {
                 || matches!(*files, ArchiveState::RetryAt(at) if at <= cx.now)
             {
                 *files = ArchiveState::InFlight;
+                // An archive of a failed import would displace those of an earlier database of its
+                // name. Test: `abandoned_load_leaves_no_database_and_no_archive`.
+                if cx.cluster_config.is_some_and(|config| config.loads.is_discarded(log)) {
+                    cx.out.push_back(Output::Copy { log, call: CopyCall::Discard });
+                }
                 let call = CopyCall::Cleanup { live: None, receiving: false, name: name.clone() };
                 cx.out.push_back(Output::Copy { log, call });
             }

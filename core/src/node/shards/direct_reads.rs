@@ -58,6 +58,7 @@ impl ReadPermits {
         }
         let name = request.shard.as_deref().unwrap_or(MAIN);
         let shard = self.configuration.as_ref()?.shard(&request.database, name)?;
+        super::loads::check_loaded(shard.config, &request.database).ok()?;
         let permit = self.copies.get(&shard.shard.log)?;
         let consistency = resolve_consistency(shard, consistency, &request.transaction).ok()?;
         let is_current = permit.is_current(now, &self.answers);

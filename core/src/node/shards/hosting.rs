@@ -60,6 +60,11 @@ impl ShardHost {
         if has_drops || has_unlisted {
             self.close_dropped_shards(cluster, config);
         }
+        // The backup and the cleanup of files have waited for these.
+        let loads = before.into_iter().flat_map(|before| before.loads.names());
+        for name in loads.filter(|name| !config.loads.contains(name)) {
+            config.shards_of(name).for_each(|it| self.common.shards.wake_soon(it.shard.log));
+        }
         self.pending.drop_unexpected_messages(config.last_log);
         self.common.shards.schedule_leader_tasks(self.now);
     }
@@ -655,7 +660,10 @@ impl ShardHost {
                 self.copies.receiver.retry_cleanup(log, live, retry_at)
             }
             Some(_) => {}
-            None => self.copies.dropped.on_archived(log, result, retry_at),
+            None => {
+                self.copies.dropped.on_archived(log, result, retry_at);
+                self.space.on_shard_archived(self.now);
+            }
         }
     }
 }

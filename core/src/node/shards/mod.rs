@@ -8,6 +8,7 @@ pub(crate) mod duties;
 mod hosting;
 pub(crate) mod imports;
 pub(super) mod known_owners;
+pub(crate) mod loads;
 pub(super) mod local_reads;
 pub(crate) mod owner_commands;
 pub(crate) mod pending;

@@ -1164,6 +1164,7 @@ pub(crate) fn shard_named<'a>(
         };
         return Err(RequestError::Unavailable(reason));
     };
+    super::loads::check_loaded(config, database)?;
     let shard = shard.unwrap_or(MAIN);
     match (config.databases.contains_key(database), config.shard(database, shard)) {
         (_, Some(found)) => Ok(found),

@@ -744,6 +744,8 @@ impl Receiver {
         let open = open.filter(|(_, local)| !local.log().abstains());
         // Skip shards with a transfer: the received file may be live by the time the cleanup runs.
         let open = open.filter(|(log, _)| !self.incoming.contains_key(log));
+        // A load that fails must not have archived its empty copy, and so pruned older archives.
+        let open = open.filter(|(log, _)| !cx.is_loading(*log));
         let due = open.filter_map(|(log, local)| {
             let live = local.generation()?;
             (!self.is_cleaned_up(cx.now, log, live)).then_some((log, live))

@@ -41,6 +41,7 @@ mod layouts;
 mod leases;
 mod leave;
 mod lifecycle;
+mod loads;
 mod local_peers;
 mod merge;
 mod outdated;
