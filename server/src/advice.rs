@@ -118,6 +118,8 @@ fn next_step_after(rejection: &HostRejection) -> &'static str {
         R::KeyExists { .. } => {
             "; it has the same name or the same public key. `quorate key list` lists the keys"
         }
+        R::KeyDropped => "; generate a new key",
+        R::KeysRemain => "; drop them first with `quorate key drop`",
         R::UnknownKey { .. } => "; `quorate key list` lists them",
         R::RestorationNeedsEmptyCluster => {
             "; restore a whole cluster into a new one, or single databases with `quorate restore DB \

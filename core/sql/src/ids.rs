@@ -46,6 +46,12 @@ impl UserId {
     pub fn named(name: Option<&str>) -> Self {
         name.map_or(Self::ADMIN_TOKEN, |name| Self(short_hash(name.as_bytes())))
     }
+
+    /// The id of one of the users who have had this name, each with a `number` of its own.
+    #[must_use]
+    pub fn numbered(self, number: u64) -> Self {
+        Self(self.0 ^ number)
+    }
 }
 
 fn short_hash(bytes: &[u8]) -> u64 {

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     Configuration, Grants, HostState, PasswordHash, PublicKey, SignedTokens, TokenHash, UserRole,
 };
+use crate::ids::ConfigVersion;
+use crate::sql::UserId;
 
 /// The verified credentials of a client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,6 +22,9 @@ pub enum Caller {
         token: String,
         /// Distinguishes it from a later token of the same name.
         hash: TokenHash,
+        /// See [`User::added`](super::User::added).
+        #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+        added: ConfigVersion,
     },
     /// A user who has given the right password.
     Password {
@@ -27,6 +32,9 @@ pub enum Caller {
         user: String,
         /// The hash against which the password was verified.
         hash: PasswordHash,
+        /// See [`User::added`](super::User::added).
+        #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+        added: ConfigVersion,
     },
     /// A token that an application has signed.
     Signed {
@@ -53,24 +61,35 @@ impl Caller {
         }
     }
 
+    /// The owner of the caller's sessions, transactions and large results. A later user of the same
+    /// name is another. Test: `user_who_is_added_again_owns_nothing_of_the_former_one`.
+    #[must_use]
+    pub fn id(&self) -> UserId {
+        let named = UserId::named(Some(self.name()));
+        match self {
+            Self::Token { added, .. } | Self::Password { added, .. } => named.numbered(added.0),
+            Self::Signed { .. } => named,
+        }
+    }
+
     /// The caller's rights, or `None` if its credentials have been revoked.
     #[must_use]
     pub fn rights<'a>(&'a self, config: &'a Configuration) -> Option<Rights<'a>> {
         let state = HostState::of(config);
         let unlimited = |grants| Rights { grants, limit: None, signed: None, expires: None };
         match self {
-            Self::Token { user, token, hash } => {
+            Self::Token { user, token, hash, .. } => {
                 let user = state.users.get(user)?;
                 let token = user.tokens.get(token).filter(|token| token.hash == *hash)?;
                 let (limit, expires) = (token.limit.as_ref(), token.expires);
                 Some(Rights { limit, expires, ..unlimited(&user.grants) })
             }
-            Self::Password { user, hash } => {
+            Self::Password { user, hash, .. } => {
                 let user = state.users.get(user)?;
                 (user.password.as_ref() == Some(hash)).then(|| unlimited(&user.grants))
             }
             Self::Signed { key, grants, issued, expires, .. } => {
-                let signed = Some((&*state.signed_tokens, *issued));
+                let signed = Some((&*state.signed_tokens, key, *issued));
                 let rights = Rights { signed, expires: Some(*expires), ..unlimited(grants) };
                 let has_key = state.signed_tokens.keys().any(|(_, known)| known == *key);
                 let has_database = || grants.iter().any(|(name, _)| rights.role_on(name).is_some());
@@ -86,8 +105,8 @@ pub struct Rights<'a> {
     grants: &'a Grants,
     /// A token's own grants, which can only reduce those of its user.
     limit: Option<&'a Grants>,
-    /// For a signed token: the revocations, and when it was issued.
-    signed: Option<(&'a SignedTokens, u64)>,
+    /// For a signed token: the revocations, its key, and when it was issued.
+    signed: Option<(&'a SignedTokens, &'a PublicKey, u64)>,
     expires: Option<u64>,
 }
 
@@ -96,7 +115,8 @@ impl Rights<'_> {
     /// anything about it.
     #[must_use]
     pub fn role_on(&self, database: &str) -> Option<UserRole> {
-        let is_revoked = self.signed.is_some_and(|(all, issued)| all.is_revoked(database, issued));
+        let is_revoked =
+            self.signed.is_some_and(|(all, key, issued)| all.is_revoked(database, key, issued));
         if is_revoked { None } else { self.role(|grants| grants.role_on(database)) }
     }
 

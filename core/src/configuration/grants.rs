@@ -61,6 +61,11 @@ impl Grants {
         }
     }
 
+    /// Whether there is a role for exactly this pattern.
+    pub(super) fn contains(&self, pattern: &str) -> bool {
+        self.0.contains_key(pattern)
+    }
+
     /// Removes a pattern. Returns whether it was present.
     pub(super) fn remove(&mut self, pattern: &str) -> bool {
         self.0.remove(pattern).is_some()

@@ -83,6 +83,7 @@ impl HostCommand {
 impl From<HostCommand> for ConfigCommand {
     fn from(command: HostCommand) -> Self {
         let needs = match command {
+            HostCommand::Signing(SigningChange::Inherit { .. }) => ClusterVersion::SAFE_DEFAULTS,
             HostCommand::User { .. }
             | HostCommand::Signing(_)
             | HostCommand::Restoration(..)

@@ -35,7 +35,7 @@ pub use rejection::HostRejection;
 pub use restoration::{Credentials, Restoration, RestorationStep};
 pub(crate) use rules::QuorateRules;
 pub use rules::{apply, problems};
-pub use signing::{PublicKey, SignedTokens, SigningChange};
+pub use signing::{PublicKey, Revocation, SignedTokens, SigningChange};
 pub(crate) use sql_settings::DatabaseRecord;
 pub use sql_settings::{ExecutionMode, FeedSettings, SqlSettings};
 pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};

@@ -92,6 +92,12 @@ pub enum HostRejection {
     /// The list of allowed origins is too long.
     #[error("at most {max} origins can be allowed")]
     TooManyOrigins { max: usize },
+    /// A key was to be added again.
+    #[error("this key has been dropped, and adding it again would make its revoked tokens valid")]
+    KeyDropped,
+    /// The last user was to be dropped from a cluster with keys.
+    #[error("the last user cannot be dropped while there are keys of signed tokens")]
+    KeysRemain,
 }
 
 impl HostRejection {

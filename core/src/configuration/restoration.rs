@@ -62,7 +62,7 @@ pub(super) fn transition(
             state.restoration = Some(restoration);
         }
         RestorationStep::Finish(credentials) if is_running => {
-            users::add_all(state, &credentials.users)?;
+            users::add_all(state, config, &credentials.users)?;
             Arc::make_mut(&mut state.signed_tokens).merge(&credentials.signed_tokens, config)?;
             (state.restoration, state.restored_from) = (None, Some(restoration.source));
         }

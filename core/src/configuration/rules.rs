@@ -10,6 +10,7 @@ use super::{
     HostState, HostValue, Rejection, Settings, SqlSettings, recipients, restoration, users,
 };
 use crate::ids::ConfigVersion;
+use crate::version::ClusterVersion;
 
 /// Applies `command` to the configuration, including Quorate's own part, exactly as a node does.
 ///
@@ -48,8 +49,18 @@ impl HostRules for QuorateRules {
                 let change = host_command.get().ok_or(Rejection::Unreadable)?;
                 transition(state.to_mut(), config, change)?;
             }
-            ConfigCommand::CreateDatabase { name, .. } if before.signed_tokens.has_evicted() => {
+            ConfigCommand::CreateDatabase { name, .. } | ConfigCommand::BeginLoad { name, .. }
+                if before.signed_tokens.has_evicted() =>
+            {
                 Arc::make_mut(&mut state.to_mut().signed_tokens).admit([name], None, config);
+            }
+            // The next database of this name may be another tenant's.
+            // Test: `grant_for_a_database_ends_when_that_is_dropped`.
+            ConfigCommand::DropDatabase { name }
+                if config.cluster_version >= ClusterVersion::SAFE_DEFAULTS
+                    && before.users.values().any(|user| user.names(name)) =>
+            {
+                users::revoke_all(state.to_mut(), name);
             }
             // The revocations take effect with the reservation, which can still be rejected if they
             // do not fit. They remain if the import is cancelled.
@@ -101,7 +112,7 @@ fn transition(
     command: &HostCommand,
 ) -> Result<(), Rejection> {
     match command {
-        HostCommand::User { name, change } => users::transition(state, name, change)?,
+        HostCommand::User { name, change } => users::transition(state, config, name, change)?,
         HostCommand::Signing(change) => users::change_signing(state, config, change)?,
         HostCommand::Restoration(point, step) => {
             restoration::transition(state, config, *point, step)?
@@ -119,9 +130,9 @@ fn transition(
 
 fn can_read_settings_in(command: &ConfigCommand) -> bool {
     match command {
-        ConfigCommand::CreateDatabase { rules, .. } | ConfigCommand::Configure { rules, .. } => {
-            can_read_settings(&rules.settings)
-        }
+        ConfigCommand::CreateDatabase { rules, .. }
+        | ConfigCommand::BeginLoad { rules, .. }
+        | ConfigCommand::Configure { rules, .. } => can_read_settings(&rules.settings),
         ConfigCommand::Reserve { reservation, .. } => {
             reservation.databases.iter().all(|it| can_read_settings(&it.rules.settings))
         }

@@ -4,16 +4,30 @@
 //! and a time, and covers every token for that name that was issued by then. It outlives the
 //! database, so that an old token does not open a new database of the same name. It also outlives
 //! the cluster, because the one that takes over the databases may trust the same key.
+//!
+//! A dropped key is remembered for the same reason. A cluster that takes over a database, and still
+//! trusts a key that its source has dropped, *bars* that key from this database alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Configuration, HostRejection, Rejection, check_server_name};
+use crate::version::ClusterVersion;
 
 /// An Ed25519 public key, encoded as in RFC 8032.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct PublicKey(pub [u8; 32]);
+
+/// The signed tokens that no longer open one database.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Revocation {
+    /// Those that were issued by this time, in Unix seconds.
+    pub issued_by: Option<u64>,
+    /// Those of these keys.
+    pub keys: BTreeSet<PublicKey>,
+}
 
 /// A change to [`SignedTokens`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -37,6 +51,13 @@ pub enum SigningChange {
         /// Tokens issued by this time are revoked, in Unix seconds.
         issued_by: u64,
     },
+    /// Takes over the revocations of a database from the cluster whose backup it is restored from.
+    Inherit {
+        /// The database, which need not exist.
+        database: String,
+        /// The tokens that the other cluster refused for it.
+        revocation: Revocation,
+    },
 }
 
 /// The part of the configuration that decides which signed tokens are accepted.
@@ -48,6 +69,12 @@ pub struct SignedTokens {
     /// The latest time among the revocations that were evicted. It applies to every database that
     /// is created afterwards, because any of them may have the name of an evicted one.
     evicted: Option<u64>,
+    /// The keys that were dropped, from [`ClusterVersion::SAFE_DEFAULTS`] on. None is in `keys`.
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    dropped: BTreeSet<PublicKey>,
+    /// By database name: keys that the cluster from which it came had dropped.
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    barred: BTreeMap<String, BTreeSet<PublicKey>>,
 }
 
 impl SignedTokens {
@@ -61,9 +88,21 @@ impl SignedTokens {
         self.keys.iter().map(|(name, key)| (name.as_str(), *key))
     }
 
-    /// Whether a token for `database` that was issued at `issued`, in Unix seconds, is revoked.
-    pub(super) fn is_revoked(&self, database: &str, issued: u64) -> bool {
+    /// The tokens that do not open `database`, and must not open it in another cluster.
+    #[must_use]
+    pub fn revocation_of(&self, database: &str) -> Revocation {
+        let barred = self.barred.get(database).into_iter().flatten();
+        Revocation {
+            issued_by: self.revoked.get(database).copied().or(self.evicted),
+            keys: self.dropped.iter().chain(barred).copied().collect(),
+        }
+    }
+
+    /// Whether a token of `key` for `database` that was issued at `issued`, in Unix seconds, is
+    /// revoked.
+    pub(super) fn is_revoked(&self, database: &str, key: &PublicKey, issued: u64) -> bool {
         self.revoked.get(database).is_some_and(|issued_by| issued <= *issued_by)
+            || self.barred.get(database).is_some_and(|keys| keys.contains(key))
     }
 
     /// Whether a revocation has been evicted, so that every new database starts with one.
@@ -87,18 +126,27 @@ impl SignedTokens {
     ) {
         if let Some(inherited) = inherited {
             self.add_revocations(inherited);
+            self.distrust(&inherited.dropped, None);
         }
-        // A token for a dropped database must not open a new one of the same name.
-        if let Some(issued_by) = self.evicted {
-            databases.into_iter().for_each(|database| self.revoke(database, issued_by));
+        for database in databases {
+            if let Some(inherited) = inherited {
+                self.distrust(&inherited.dropped, Some(database));
+            }
+            // A token for a dropped database must not open a new one of the same name.
+            if let Some(issued_by) = self.evicted {
+                self.revoke(database, issued_by);
+            }
         }
         self.evict(config);
     }
 
-    /// Adds the keys and revocations of `other`. Its keys replace those of the same name or value.
+    /// Adds the keys and revocations of `other`. Its keys replace those of the same name or value,
+    /// and a key that either has dropped is left out.
     pub(super) fn merge(&mut self, other: &Self, config: &Configuration) -> Result<(), Rejection> {
+        self.dropped.extend(&other.dropped);
         self.keys.retain(|name, key| other.keys().all(|it| it.0 != name && it.1 != *key));
-        for (name, key) in other.keys() {
+        self.keys.retain(|_, key| !self.dropped.contains(key));
+        for (name, key) in Vec::from_iter(other.keys().filter(|it| !self.dropped.contains(&it.1))) {
             self.apply(&SigningChange::AddKey { name: name.to_owned(), key }, config)?;
         }
         self.add_revocations(other);
@@ -119,6 +167,9 @@ impl SignedTokens {
                     return Err(HostRejection::KeyExists { name: name.to_owned() }.into());
                 }
                 drop(same);
+                if self.dropped.contains(key) {
+                    return Err(HostRejection::KeyDropped.into());
+                }
                 if self.keys.len() >= Self::KEYS_MAX {
                     return Err(HostRejection::TooManyKeys { max: Self::KEYS_MAX }.into());
                 }
@@ -127,15 +178,36 @@ impl SignedTokens {
             SigningChange::DropKey { name } => {
                 let unknown =
                     || HostRejection::UnknownKey { name: name.chars().take(80).collect() };
-                self.keys.remove(name).ok_or_else(unknown)?;
+                let key = self.keys.remove(name).ok_or_else(unknown)?;
+                if config.cluster_version >= ClusterVersion::SAFE_DEFAULTS {
+                    self.dropped.insert(key);
+                }
             }
             SigningChange::Revoke { database, issued_by } => {
                 check_server_name(database)?;
                 self.revoke(database, *issued_by);
                 self.evict(config);
             }
+            SigningChange::Inherit { database, revocation } => {
+                check_server_name(database)?;
+                revocation.issued_by.into_iter().for_each(|time| self.revoke(database, time));
+                self.distrust(&revocation.keys, Some(database));
+                self.evict(config);
+            }
         }
         Ok(())
+    }
+
+    /// Takes over `keys` that another cluster has dropped. Those that are in use here are only
+    /// barred from its `database`, because this cluster's own applications depend on them.
+    fn distrust(&mut self, keys: &BTreeSet<PublicKey>, database: Option<&String>) {
+        for key in keys {
+            if !self.keys.values().any(|own| own == key) {
+                self.dropped.insert(*key);
+            } else if let Some(database) = database {
+                self.barred.entry(database.clone()).or_default().insert(*key);
+            }
+        }
     }
 
     fn revoke(&mut self, database: &str, issued_by: u64) {
@@ -146,6 +218,9 @@ impl SignedTokens {
     fn add_revocations(&mut self, other: &Self) {
         other.revoked.iter().for_each(|(database, issued_by)| self.revoke(database, *issued_by));
         self.evicted = self.evicted.max(other.evicted);
+        for (database, keys) in &other.barred {
+            self.barred.entry(database.clone()).or_default().extend(keys);
+        }
     }
 
     /// Enforces [`Self::REVOCATIONS_MAX`]. A database that is reserved for an import counts as

@@ -38,6 +38,12 @@ impl SqlSettings {
         (*self != Self::default()).then(|| HostValue::new(self))
     }
 
+    /// The size quota of each shard, in bytes of used pages.
+    #[must_use]
+    pub fn quota_bytes(&self) -> Option<u64> {
+        self.max_megabytes.map(|size| u64::from(size) * 1_000_000)
+    }
+
     /// Changes the SQL settings within `settings`.
     pub fn edit(settings: &mut Settings, change: impl FnOnce(&mut Self)) {
         let mut own = Self::of(settings).clone();

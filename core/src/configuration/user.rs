@@ -9,6 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Grants;
+use crate::ids::ConfigVersion;
 
 /// Permissions on a database or on the whole cluster. Each role includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -93,11 +94,21 @@ pub struct User {
     pub password: Option<PasswordHash>,
     /// The tokens by name; at most [`User::TOKENS_MAX`].
     pub tokens: BTreeMap<String, AccessToken>,
+    /// The configuration version that added the user, which distinguishes it from an earlier one of
+    /// its name. Zero before [`SAFE_DEFAULTS`](crate::version::ClusterVersion::SAFE_DEFAULTS).
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub added: ConfigVersion,
 }
 
 impl User {
     /// The maximum number of tokens per user.
     pub const TOKENS_MAX: usize = 32;
+
+    /// Whether the user or one of its tokens has a grant for exactly this database.
+    pub(super) fn names(&self, database: &str) -> bool {
+        let limits = self.tokens.values().filter_map(|token| token.limit.as_ref());
+        limits.chain([&self.grants]).any(|grants| grants.contains(database))
+    }
 }
 
 /// A change to one user.

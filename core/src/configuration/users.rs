@@ -7,6 +7,8 @@ use super::{
     AccessToken, Configuration, Grants, HostRejection, HostState, PasswordHash, Rejection,
     SigningChange, User, UserChange, UserRole,
 };
+use crate::ids::ConfigVersion;
+use crate::version::ClusterVersion;
 
 /// Validates a user or token name: 1 to 64 letters, digits, `-`, `_`, `.` and `@`, starting with a
 /// letter or digit. A colon is excluded because it separates the name from the password.
@@ -26,12 +28,15 @@ pub fn check_user_name(name: &str) -> Result<(), HostRejection> {
 
 pub(super) fn transition(
     state: &mut HostState,
+    config: &Configuration,
     name: &str,
     requested: &UserChange,
 ) -> Result<(), HostRejection> {
     match requested {
-        UserChange::Add { grants, password } => add(state, name, grants, password.as_ref()),
-        UserChange::Drop => drop_user(state, name),
+        UserChange::Add { grants, password } => add(state, config, name, grants, password.as_ref()),
+        UserChange::Drop => {
+            drop_user(state, name).and_then(|()| check_no_keys_remain(state, config))
+        }
         UserChange::Grant { pattern, role } => {
             let known = grants_of(state, name)?.iter().map(|(it, role)| (it.to_owned(), role));
             let grants = known.chain([(pattern.clone(), *role)]).collect();
@@ -67,8 +72,31 @@ pub(super) fn change_signing(
     Arc::make_mut(&mut state.signed_tokens).apply(requested, config)
 }
 
+/// Rejects dropping the last user while there are keys. Their tokens would stop working, and then
+/// work again with the next user.
+fn check_no_keys_remain(state: &HostState, config: &Configuration) -> Result<(), HostRejection> {
+    let has_keys = state.signed_tokens.keys().next().is_some();
+    match state.users.is_empty()
+        && has_keys
+        && config.cluster_version >= ClusterVersion::SAFE_DEFAULTS
+    {
+        true => Err(HostRejection::KeysRemain),
+        false => Ok(()),
+    }
+}
+
+/// Removes the grants that name `database` from all users and tokens. Prefixes remain.
+pub(super) fn revoke_all(state: &mut HostState, database: &str) {
+    for user in state.users.values_mut().filter(|user| user.names(database)) {
+        let User { grants, tokens, .. } = Arc::make_mut(user);
+        let limits = tokens.values_mut().filter_map(|token| token.limit.as_mut());
+        limits.chain([grants]).for_each(|grants| _ = grants.remove(database));
+    }
+}
+
 fn add(
     state: &mut HostState,
+    config: &Configuration,
     name: &str,
     grants: &Grants,
     password: Option<&PasswordHash>,
@@ -85,8 +113,10 @@ fn add(
     if state.users.len() >= HostState::USERS_MAX {
         return Err(HostRejection::TooManyUsers { max: HostState::USERS_MAX });
     }
-    let user =
-        User { grants: grants.clone(), password: password.cloned(), tokens: BTreeMap::new() };
+    let is_recorded = config.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
+    let added = if is_recorded { config.version.next() } else { ConfigVersion::ZERO };
+    let (grants, password) = (grants.clone(), password.cloned());
+    let user = User { grants, password, tokens: BTreeMap::new(), added };
     state.users.insert(name.to_owned(), Arc::new(user));
     Ok(())
 }
@@ -94,6 +124,7 @@ fn add(
 /// Adds complete users, which replace those of the same names.
 pub(super) fn add_all(
     state: &mut HostState,
+    config: &Configuration,
     users: &BTreeMap<String, Arc<User>>,
 ) -> Result<(), HostRejection> {
     let existing = std::mem::take(&mut state.users);
@@ -101,7 +132,7 @@ pub(super) fn add_all(
     let mut all: Vec<_> = users.iter().chain(kept).collect();
     all.sort_by_key(|(_, user)| !is_admin(&user.grants));
     for (name, user) in all {
-        add(state, name, &user.grants, user.password.as_ref())?;
+        add(state, config, name, &user.grants, user.password.as_ref())?;
         for (token, value) in &user.tokens {
             add_token(state, name, token, value)?;
         }

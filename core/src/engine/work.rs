@@ -97,7 +97,7 @@ impl Work {
     /// The user of [`Self::caller`].
     #[must_use]
     pub fn user(&self) -> UserId {
-        UserId::named(self.caller.as_deref().map(Caller::name))
+        self.caller.as_deref().map_or(UserId::ADMIN_TOKEN, Caller::id)
     }
 
     /// Takes the statements. Copies them if a clone exists.

@@ -31,8 +31,8 @@ pub(crate) use self::turns::{must_yield, note_work};
 use crate::lock;
 use crate::sqlite::StatementWatch;
 
-/// The users that hold anything, by name.
-static TENANTS: Mutex<BTreeMap<Option<String>, Weak<Tenant>>> = Mutex::new(BTreeMap::new());
+/// The users that hold anything.
+static TENANTS: Mutex<BTreeMap<Option<UserId>, Weak<Tenant>>> = Mutex::new(BTreeMap::new());
 
 thread_local! {
     static CALL: RefCell<Option<Call>> = const { RefCell::new(None) };
@@ -42,6 +42,7 @@ thread_local! {
 #[derive(Debug, Default)]
 pub(crate) struct Tenant {
     name: Option<String>,
+    id: Option<UserId>,
     /// The memory of its running statements beyond their allowances, in bytes.
     memory: AtomicU64,
     /// The number of its long queries.
@@ -56,11 +57,12 @@ pub(crate) struct Tenant {
 
 impl Tenant {
     fn of(caller: Option<&Caller>) -> Arc<Self> {
-        let (name, mut tenants) = (caller.map(|it| it.name().to_owned()), lock(&TENANTS));
-        tenants.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let (id, mut tenants) = (caller.map(Caller::id), lock(&TENANTS));
+        tenants.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
             tenants.retain(|_, tenant| tenant.strong_count() > 0);
-            let tenant = Arc::new(Self { name: name.clone(), ..Self::default() });
-            tenants.insert(name, Arc::downgrade(&tenant));
+            let name = caller.map(|it| it.name().to_owned());
+            let tenant = Arc::new(Self { name, id, ..Self::default() });
+            tenants.insert(id, Arc::downgrade(&tenant));
             tenant
         })
     }
@@ -71,7 +73,7 @@ impl Tenant {
     }
 
     pub(crate) fn id(&self) -> UserId {
-        UserId::named(self.name.as_deref())
+        self.id.unwrap_or(UserId::ADMIN_TOKEN)
     }
 
     /// Whether it may hold `held` of a resource, of which `used` out of `limit` are then in use.

@@ -12,7 +12,11 @@ use crate::sqlite::SqliteEngine;
 use crate::test_util::transaction;
 
 fn user(name: &str) -> Option<Arc<Caller>> {
-    Some(Arc::new(Caller::Password { user: name.to_owned(), hash: PasswordHash(String::new()) }))
+    Some(Arc::new(Caller::Password {
+        user: name.to_owned(),
+        hash: PasswordHash(String::new()),
+        added: Default::default(),
+    }))
 }
 
 #[test]

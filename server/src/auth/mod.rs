@@ -51,7 +51,7 @@ pub(crate) use self::principal::{Denial, Need, Principal, Visibility};
 use self::rate_limit::{FailureLimiter, PasswordLimiter};
 use self::reauthorize::ReauthorizingBody;
 use self::signed::SignedTokenVerifier;
-pub(crate) use self::signed::{format_public_key, parse_public_key};
+pub(crate) use self::signed::{ISSUED_AHEAD_MAX, format_public_key, parse_public_key};
 use self::tokens::Tokens;
 pub(crate) use self::tokens::{generate, is_expired, unix_time};
 use crate::api::users::Password;
@@ -112,8 +112,9 @@ impl Peer {
         Principal { identity, address: self.ip }
     }
 
-    fn with_password(&self, user: String, hash: PasswordHash) -> Principal {
-        self.authenticated_as(Identity::Caller(Arc::new(Caller::Password { user, hash })))
+    fn with_password(&self, config: &Configuration, user: String, hash: PasswordHash) -> Principal {
+        let added = HostState::of(config).users.get(&user).map(|it| it.added).unwrap_or_default();
+        self.authenticated_as(Identity::Caller(Arc::new(Caller::Password { user, hash, added })))
     }
 }
 
@@ -241,7 +242,7 @@ impl Authenticator {
                 match stored.filter(|stored| self.passwords.is_cached(&user, &password, stored)) {
                     Some(hash) => {
                         let hash = hash.clone();
-                        AuthResult::Authenticated(peer.with_password(user, hash))
+                        AuthResult::Authenticated(peer.with_password(config, user, hash))
                     }
                     None => AuthResult::VerifyPassword { user, password },
                 }
@@ -304,7 +305,7 @@ impl Authenticator {
             HostState::of(config).users.get(&user).and_then(|entry| entry.password.clone());
         let is_cached = |entry: &&PasswordHash| self.passwords.is_cached(&user, &password, entry);
         if let Some(hash) = stored.as_ref().filter(is_cached).cloned() {
-            return Ok(peer.with_password(user, hash));
+            return Ok(peer.with_password(config, user, hash));
         }
         // Count the attempt before verifying it, so that concurrent guesses cannot exceed the
         // limit.
@@ -315,7 +316,7 @@ impl Authenticator {
         let verified = verified.transpose().ok_or(AuthError::InvalidCredentials)?;
         // Only a wrong password counts against the limit.
         self.password_limiter.refund(peer.ip, &user);
-        Ok(peer.with_password(user, verified.map_err(|_| AuthError::Busy)?))
+        Ok(peer.with_password(config, user, verified.map_err(|_| AuthError::Busy)?))
     }
 }
 

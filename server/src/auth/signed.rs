@@ -26,9 +26,11 @@ use super::errors::AuthError;
 
 /// A longer token is refused. It would not fit in the first message of the native protocol.
 const BYTES_MAX: usize = 4000;
-/// How far the issuer's clock may be ahead, in seconds. A token from the future would survive a
-/// revocation.
-const CLOCK_SKEW_MAX: u64 = 60;
+/// How far a token's `iat` may be ahead of this node's clock, in seconds. A revocation reaches as
+/// far ahead, so that it ends every token that was accepted, and then waits for that time to pass.
+pub(crate) const ISSUED_AHEAD_MAX: u64 = 2;
+/// The tolerance for `nbf`, in seconds.
+const NOT_BEFORE_LEEWAY: u64 = 60;
 /// The cache of verified tokens is emptied when it has this many.
 const CACHED_MAX: usize = 8192;
 /// The start of the DER encoding of every Ed25519 `SubjectPublicKeyInfo` (RFC 8410, section 4).
@@ -102,7 +104,7 @@ fn decode(token: &str, key: PublicKey) -> Option<Result<Claims, String>> {
     // Expiry is checked on every use instead.
     validation.required_spec_claims.clear();
     (validation.validate_exp, validation.validate_nbf) = (false, true);
-    validation.leeway = CLOCK_SKEW_MAX;
+    validation.leeway = NOT_BEFORE_LEEWAY;
     match jsonwebtoken::decode(token, &DecodingKey::from_ed_der(&key.0), &validation) {
         Ok(data) => Some(serde_json::from_value(data.claims).map_err(|error| error.to_string())),
         Err(error) => Some(Err(match error.kind() {
@@ -176,7 +178,7 @@ impl Claims {
         }
         let expires = whole_seconds(self.exp.ok_or("it has no expiry time (claim \"exp\")")?);
         let issued = self.iat.map_or(0, whole_seconds);
-        if issued > now + CLOCK_SKEW_MAX {
+        if issued > now + ISSUED_AHEAD_MAX {
             return Err("it was issued in the future (claim \"iat\"); check the clocks".to_owned());
         }
         let name = caller_name(self.sub.as_deref().unwrap_or(first));

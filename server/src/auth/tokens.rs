@@ -54,7 +54,10 @@ impl Index {
         for (user, entry) in &HostState::of(config).users {
             for (name, &AccessToken { hash, .. }) in &entry.tokens {
                 let (user, token) = (user.clone(), name.clone());
-                by_hash.insert(hash, Arc::new(Caller::Token { user, token, hash }));
+                by_hash.insert(
+                    hash,
+                    Arc::new(Caller::Token { user, token, hash, added: entry.added }),
+                );
             }
         }
         Self { config: Arc::clone(config), by_hash }

@@ -19,7 +19,11 @@ pub(super) struct Intrusions(BTreeMap<CommandId, Op>);
 
 /// Nodes do not authenticate callers, so the user need not be in the configuration.
 pub(super) fn user(name: String) -> Arc<Caller> {
-    Arc::new(Caller::Password { user: name, hash: PasswordHash(String::new()) })
+    Arc::new(Caller::Password {
+        user: name,
+        hash: PasswordHash(String::new()),
+        added: Default::default(),
+    })
 }
 
 /// The credentials of a direct client. The first has an admin token, and each other is a user.

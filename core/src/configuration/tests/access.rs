@@ -71,7 +71,7 @@ fn token_has_the_lesser_of_its_own_role_and_that_of_its_user() {
     let stored = AccessToken { hash, created: 0, expires: None, limit };
     let add = UserChange::AddToken { name: token.clone(), token: stored };
     let config = after(&config, &user("bob", add));
-    let caller = Caller::Token { user: "bob".to_owned(), token, hash };
+    let caller = Caller::Token { user: "bob".to_owned(), token, hash, added: Default::default() };
     let rights = caller.rights(&config).unwrap();
     let roles = ["shop", "blog", "news", "other"].map(|name| rights.role_on(name));
     assert_eq!(roles, [Some(Writer), Some(Reader), Some(Reader), None]);
@@ -219,7 +219,84 @@ fn restoration_brings_back_users_keys_and_revocations() {
     let finish = restoration(7, RestorationStep::Finish(Credentials::of(&source)));
     let target = after(&target, &finish);
     assert_eq!(Vec::from_iter(HostState::of(&target).users.keys()), ["abe", "ada", "bob"]);
-    assert_eq!(HostState::of(&target).users["abe"], HostState::of(&source).users["abe"]);
+    let abe = User { added: target.version, ..User::clone(&HostState::of(&source).users["abe"]) };
+    assert_eq!(*HostState::of(&target).users["abe"], abe);
     assert_eq!(signed_role(&target, 100, "shop"), None);
     assert_eq!(signed_role(&target, 101, "shop"), Some(Writer));
+}
+
+fn drop_key(name: &str) -> ConfigCommand {
+    HostCommand::Signing(SigningChange::DropKey { name: name.to_owned() }).into()
+}
+
+/// Gives `name` a token with this `limit`, and returns its holder.
+fn add_token(config: &mut Configuration, name: &str, limit: Option<Grants>) -> Caller {
+    let (hash, token) = (TokenHash([1; 32]), "t".to_owned());
+    let stored = AccessToken { hash, created: 0, expires: None, limit };
+    *config =
+        after(config, &user(name, UserChange::AddToken { name: token.clone(), token: stored }));
+    let added = HostState::of(config).users[name].added;
+    Caller::Token { user: name.to_owned(), token, hash, added }
+}
+
+#[test]
+fn grant_for_a_database_ends_when_that_is_dropped() {
+    let own = grants([("shop", Admin), ("blog", Writer), ("sh*", UserRole::Monitor)]);
+    let mut config =
+        after(&with_shop(), &user("bob", UserChange::Add { grants: own, password: None }));
+    let tenant = add_token(&mut config, "bob", None);
+    let limited = add_token(&mut config, "ada", Some(grants([("shop", Reader)])));
+    let drop = ConfigCommand::DropDatabase { name: "shop".to_owned() };
+    let again = after(&after(&config, &drop), &create_default_database("shop", DatabaseId(2)));
+    let role = |caller: &Caller, name| caller.rights(&again).unwrap().role_on(name);
+    assert_eq!((role(&tenant, "shop"), role(&limited, "shop")), (Some(UserRole::Monitor), None));
+    assert_eq!(role(&tenant, "blog"), Some(Writer));
+
+    // The previous release must derive the same state.
+    config.cluster_version = crate::version::ClusterVersion::FIRST;
+    assert_eq!(after(&config, &drop).host_state, config.host_state);
+}
+
+#[test]
+fn user_who_is_added_again_owns_nothing_of_the_former_one() {
+    let add = user("bob", UserChange::Add { grants: Grants::cluster(Writer), password: None });
+    let mut config = after(&with_key(), &add);
+    let former = add_token(&mut config, "bob", None);
+    config = after(&after(&config, &user("bob", UserChange::Drop)), &add);
+    assert_ne!(add_token(&mut config, "bob", None).id(), former.id());
+}
+
+#[test]
+fn dropped_key_is_never_added_again() {
+    let dropped = after(&with_key(), &drop_key("app"));
+    assert_eq!(refused(&dropped, &add_key("other", KEY)), HostRejection::KeyDropped);
+    after(&dropped, &add_key("app", PublicKey([8; 32])));
+
+    // Neither by a restoration, whichever of the two clusters has dropped it.
+    for (source, target) in [(&dropped, &with_key()), (&with_key(), &dropped)] {
+        let begun = after(target, &restoration(7, RestorationStep::Begin));
+        let finish = restoration(7, RestorationStep::Finish(Credentials::of(source)));
+        assert_eq!(signed_role(&after(&begun, &finish), 0, "shop"), None);
+    }
+}
+
+#[test]
+fn last_user_stays_while_there_are_keys() {
+    let drop = user("ada", UserChange::Drop);
+    assert_eq!(refused(&with_key(), &drop), HostRejection::KeysRemain);
+    after(&after(&with_key(), &drop_key("app")), &drop);
+}
+
+#[test]
+fn key_that_the_source_has_dropped_opens_only_the_databases_of_the_target() {
+    let source = after(&with_shop(), &drop_key("app"));
+    let revocation = HostState::of(&source).signed_tokens.revocation_of("shop");
+    let inherit = SigningChange::Inherit { database: "shop".to_owned(), revocation };
+    for command in [reserve_for(&source), HostCommand::Signing(inherit).into()] {
+        let target = after(&with_key(), &command);
+        assert_eq!(["shop", "blog"].map(|it| signed_role(&target, 9, it)), [None, Some(Reader)]);
+        let admin = UserChange::Add { grants: Grants::cluster(Admin), password: None };
+        let keyless = after(&after(&cluster(&["n1"]), &user("ada", admin)), &command);
+        assert_eq!(refused(&keyless, &add_key("app", KEY)), HostRejection::KeyDropped);
+    }
 }

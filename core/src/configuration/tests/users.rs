@@ -200,8 +200,12 @@ fn maximum_users_with_three_tokens_take_under_a_quarter_of_the_config() {
     let before = quorate_codec::encoded_len(&config);
     let password = hash(&"x".repeat(60));
     let tokens = (0..3).map(|n| (long(n), token(1)));
-    let user =
-        User { grants: Grants::from_iter([(long(0), Writer)]), password, tokens: tokens.collect() };
+    let user = User {
+        grants: Grants::from_iter([(long(0), Writer)]),
+        password,
+        tokens: tokens.collect(),
+        added: crate::ids::ConfigVersion(1 << 20),
+    };
     edit(&mut config, |state| {
         state.users = (0..HostState::USERS_MAX).map(|n| (long(n), user.clone().into())).collect()
     });

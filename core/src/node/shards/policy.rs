@@ -40,7 +40,7 @@ impl PolicyInputs<'_> {
         let stays = self.cluster.is_config_outdated() && shard.shard.owner.is_none();
         let rank = |node: &NodeId| (self.rank(shard, *node), stays && *node != self.cx.id());
         let settings = SqlSettings::of(&shard.database.settings);
-        let quota_bytes = settings.max_megabytes.map(|size| u64::from(size) * 1_000_000);
+        let quota_bytes = settings.quota_bytes();
         let feed =
             DatabaseRecord::of(shard.database).map(|&DatabaseRecord { feed_version: version }| {
                 // The feed does not count towards the quota, but keeps no more than that.

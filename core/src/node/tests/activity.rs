@@ -11,7 +11,7 @@ pub(super) fn add_user(world: &mut World, name: &str, role: UserRole) -> Arc<Cal
     let grants = Grants::from_iter([(pattern.to_owned(), role)]);
     change_user(world, name, UserChange::Add { grants, password: None });
     change_user(world, name, UserChange::AddToken { name: "t".to_owned(), token });
-    Arc::new(Caller::Token { user, token: "t".to_owned(), hash })
+    Arc::new(Caller::Token { user, token: "t".to_owned(), hash, added: Default::default() })
 }
 
 fn change_user(world: &mut World, name: &str, requested: UserChange) {

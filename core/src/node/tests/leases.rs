@@ -110,8 +110,12 @@ fn successor_of_a_silent_or_stopping_owner_waits_for_no_lease() {
 
 #[test]
 fn cut_off_node_serves_users_no_data_after_ten_seconds() {
-    let user =
-        Arc::new(Caller::Token { user: "u".into(), token: "t".into(), hash: TokenHash([0; 32]) });
+    let user = Arc::new(Caller::Token {
+        user: "u".into(),
+        token: "t".into(),
+        hash: TokenHash([0; 32]),
+        added: Default::default(),
+    });
     for read_your_writes in [true, false] {
         let settings = Settings { read_your_writes, ..Settings::default() };
         let mut world = with_database(3, &Defaults::default(), &settings);

@@ -34,6 +34,7 @@ fn preupdate_hook_is_granted_memory_beyond_the_budget() {
 fn callback_is_granted_memory_beyond_the_share_of_its_user() {
     let conn = open_plain(":memory:");
     let caller = quorate_core::configuration::Caller::Password {
+        added: Default::default(),
         user: "overdrawn".to_owned(),
         hash: quorate_core::configuration::PasswordHash(String::new()),
     };

@@ -245,7 +245,12 @@ mod tests {
         let token =
             AccessToken { hash: TokenHash([0; 32]), created: 0, expires: None, limit: None };
         let tokens = ["token-1", "token-3", "ci"].map(|name| (name.to_owned(), token.clone()));
-        let user = User { grants: Grants::default(), password: None, tokens: tokens.into() };
+        let user = User {
+            grants: Grants::default(),
+            password: None,
+            tokens: tokens.into(),
+            added: Default::default(),
+        };
         assert_eq!(free_name(Some(&Arc::new(user.clone()))), "token-2");
         assert_eq!(free_name(None), "token-1");
         let none = User { tokens: BTreeMap::new(), ..user };
@@ -258,7 +263,12 @@ mod tests {
             |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires, limit: None };
         let tokens = [("ci", Some(5)), ("old", Some(6)), ("new", Some(u64::MAX)), ("always", None)];
         let tokens = tokens.map(|(name, expires)| (name.to_owned(), token(expires)));
-        let mut user = User { grants: Grants::default(), password: None, tokens: tokens.into() };
+        let mut user = User {
+            grants: Grants::default(),
+            password: None,
+            tokens: tokens.into(),
+            added: Default::default(),
+        };
         let blocking = |user: &User, name| expired(Some(&Arc::new(user.clone())), name);
         assert_eq!(blocking(&user, Some("ci")), ["ci"]);
         assert!(blocking(&user, Some("new")).is_empty() && blocking(&user, None).is_empty());
