@@ -159,7 +159,7 @@ paths:
       summary: Replace some settings of a database, or drop shards
       x-role: admin
       x-scope: own
-      parameters: [{ name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: orders }]
+      parameters: [{ name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: orders }, $ref: "#/components/parameters/confirm"]
       requestBody:
         required: true
         content:
@@ -181,7 +181,7 @@ paths:
       summary: Drop a database and archive its files
       x-role: admin
       x-scope: own
-      parameters: [{ name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: orders }]
+      parameters: [{ name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: orders }, $ref: "#/components/parameters/confirm"]
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -403,6 +403,7 @@ paths:
         - $ref: "#/components/parameters/db"
         - $ref: "#/components/parameters/shard"
         - { name: timeout_ms, in: query, description: Counted from the end of the upload., schema: { type: integer }, example: 60000 }
+        - $ref: "#/components/parameters/confirm"
         - { name: only_if_awaited, in: query, description: Refuse unless a recovery has left the shard waiting for a file., schema: { type: boolean } }
       requestBody: { required: true, content: { application/vnd.sqlite3: {}, application/octet-stream: { schema: { type: string, format: binary } } } }
       responses:
@@ -412,15 +413,22 @@ paths:
     post:
       operationId: importDatabase
       summary: Create a database from a SQLite file
+      description: The database accepts no request until it has its content. If the import fails, it is dropped.
       x-role: admin
       x-scope: own
       parameters:
         - { name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: imported }
         - { name: settings, in: query, content: { application/json: { schema: { $ref: "#/components/schemas/Settings" } } } }
+        - name: request_bytes
+          in: query
+          description: >-
+            Instead of `settings`: the body begins with a JSON object of this length. It may have `settings` and `like`, as
+            for creating a database, and has in `files` the size of each shard's file. The files follow, sorted by shard.
+          schema: { type: integer, minimum: 0, maximum: 4194304 }
       requestBody: { required: true, content: { application/vnd.sqlite3: {}, application/octet-stream: { schema: { type: string, format: binary } } } }
       responses:
         "201": { $ref: "#/components/responses/Restored" }
-        "431": { description: "The settings exceed the 16 KiB of a request's head. Create the database, and then restore it." }
+        "431": { description: "The settings exceed the 16 KiB of a request's head. Use `request_bytes`." }
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/owner:
     put:
@@ -463,6 +471,29 @@ paths:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
   /db/{db}/signed-tokens:
+    patch:
+      operationId: inheritRevocations
+      summary: Take over the revocations of a database that is restored from another cluster
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [keys]
+              properties:
+                issued_by: { type: [integer, "null"], minimum: 0, description: Revokes the tokens that were issued by this Unix time. }
+                keys:
+                  type: array
+                  description: Revokes the tokens of these public keys.
+                  items: { type: array, minItems: 32, maxItems: 32, items: { type: integer, minimum: 0, maximum: 255 } }
+            example: { issued_by: null, keys: [] }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
     delete:
       operationId: revokeSignedTokens
       summary: Revoke the signed tokens that have been issued for a database so far
@@ -493,7 +524,7 @@ paths:
       operationId: removeServer
       summary: Remove a server from the cluster
       x-role: admin
-      parameters: [$ref: "#/components/parameters/server"]
+      parameters: [$ref: "#/components/parameters/server", $ref: "#/components/parameters/confirm"]
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -522,7 +553,7 @@ paths:
       operationId: setRole
       summary: Make a server a master or a replica
       x-role: admin
-      parameters: [$ref: "#/components/parameters/server"]
+      parameters: [$ref: "#/components/parameters/server", $ref: "#/components/parameters/confirm"]
       requestBody:
         required: true
         content:
@@ -579,7 +610,7 @@ paths:
               required: [cluster_version]
               properties:
                 cluster_version: { $ref: "#/components/schemas/ClusterVersion" }
-            example: { cluster_version: 30 }
+            example: { cluster_version: 31 }
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
@@ -706,6 +737,7 @@ paths:
       operationId: mergeCluster
       summary: Start or renew a merge of this cluster into another
       x-role: admin
+      parameters: [$ref: "#/components/parameters/confirm"]
       requestBody:
         required: true
         content:
@@ -1005,6 +1037,13 @@ components:
     db: { name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: demo }
     shard: { name: shard, in: query, schema: { type: string, default: main }, example: main }
     server: { name: server, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: n1, description: Name or ID. }
+    confirm:
+      name: x-quorate-confirm
+      in: header
+      description: >-
+        The effects that the caller accepts, separated by commas: `drops-data` and `ends-quorum`. A request that has one
+        of them without naming it changes nothing, and gets 409 with that `kind`.
+      schema: { type: string }
     user: { name: user, in: path, required: true, schema: { $ref: "#/components/schemas/UserName" }, example: app }
   responses:
     Error:
@@ -1038,6 +1077,10 @@ components:
                 properties:
                   moves: { $ref: "#/components/schemas/PlannedChanges" }
                   lost: { $ref: "#/components/schemas/Strings", description: The content of the dropped shards. }
+                  consequences:
+                    type: array
+                    description: The effects that the real request must confirm.
+                    items: { type: object, properties: { kind: { enum: [drops-data, ends-quorum] }, message: { type: string } } }
     Restored:
       description: The file is in effect.
       content:
@@ -1397,6 +1440,7 @@ components:
         name: { type: string }
         id: { type: string }
         awaited_from: { type: string }
+        loading: { type: boolean, description: "It is being imported, and accepts no requests yet." }
         role: { enum: [monitor, reader, writer, admin, null], description: The caller's role on it. }
         settings: { $ref: "#/components/schemas/Settings" }
         shards:

@@ -10,6 +10,26 @@ const NOT_STARTED = {
   "not-here": "this node has no copy",
 };
 
+/** The title of the question that follows a refusal, by its `kind`. */
+const HAZARDS = { "ends-quorum": "End the quorum, and stop writes?", "drops-data": "Drop data?" };
+
+/**
+ * Removes a server. If the node refuses because of what would be lost, shows that and asks again.
+ * @param {string} name
+ * @param {string[]} confirm The effects that the user has accepted.
+ * @returns {Promise<string>} The message for the user.
+ */
+async function removeServer(name, confirm) {
+  try {
+    const { warnings } = await call("DELETE", ["admin", "servers", name], undefined, confirm);
+    return [`Removed server ${name}.`, ...warnings].join(" Warning: ");
+  } catch (error) {
+    if (!(error.kind in HAZARDS) || confirm.includes(error.kind)) throw error;
+    const isAccepted = await confirmed(HAZARDS[error.kind], error.message);
+    return isAccepted ? removeServer(name, [...confirm, error.kind]) : "Nothing was changed.";
+  }
+}
+
 /** Each action returns a title, an explanation, and a function that resolves to the success message. */
 const ACTIONS = {
   create: ({ name }) => [`Create database ${name}?`, "It is placed on the servers by this node's default rules.",
@@ -25,20 +45,18 @@ const ACTIONS = {
     return [`Settings of ${name}`, [field, "The effect is shown before anything changes."], async () => {
       const isEdited = ([key, value]) => JSON.stringify(value) !== JSON.stringify(before[key]);
       const settings = Object.fromEntries(Object.entries(JSON.parse(field.value)).filter(isEdited));
-      const { plan: { moves }, warnings } = await call("PATCH", ["db", name], { settings, dry_run: true });
+      const { plan: { moves, consequences }, warnings } = await call("PATCH", ["db", name], { settings, dry_run: true });
       const effects = [...moves.settings, ...moves.shards];
-      const list = h("ul", {}, [...effects, ...warnings].map((line) => h("li", {}, line)));
+      const list = h("ul", {}, [...effects, ...warnings].map((line) => h("li", {}, line)),
+        consequences.map(({ message }) => h("li", { class: "bad" }, message)));
       if (effects.length === 0 || !(await confirmed(`Change ${name}?`, list))) return "Nothing was changed.";
-      await call("PATCH", ["db", name], { settings, expect: moves });
+      await call("PATCH", ["db", name], { settings, expect: moves }, consequences.map(({ kind }) => kind));
       return `Changed the settings of ${name}.`;
     }];
   },
   remove: ({ name }) => [`Remove server ${name}?`,
     "It stops being a member and its copies are no longer updated. Do this only if the server is not coming back.",
-    async () => {
-      const { warnings } = await call("DELETE", ["admin", "servers", name]);
-      return [`Removed server ${name}.`, ...warnings].join(" Warning: ");
-    }],
+    () => removeServer(name, [])],
   backup: (target) => [`Download a backup of ${shardName(target)}?`,
     "This saves a SQLite file with every acknowledged write. For large databases, prefer the quorate backup command.",
     async () => {

@@ -48,23 +48,25 @@ export function takeNotice() {
 
 /** An error response. Network failures are thrown as the browser's own errors. */
 export class ApiError extends Error {
-  constructor(status, message) {
+  constructor(status, message, kind) {
     super(message);
     this.status = status;
+    this.kind = kind;
   }
 }
 
-/** Sends a request. Throws `ApiError` unless the status is 2xx. */
-export async function request(path, { body, signal, method = body ? "POST" : "GET" } = {}) {
+/** Sends a request, which confirms the effects in `confirm`. Throws `ApiError` unless the status is 2xx. */
+export async function request(path, { body, signal, confirm = [], method = body ? "POST" : "GET" } = {}) {
   const headers = {};
   if (hasToken()) headers.authorization = `Bearer ${encodeURIComponent(sessionStorage.getItem(TOKEN_KEY))}`;
+  if (confirm.length > 0) headers["x-quorate-confirm"] = confirm.join(",");
   if (body) headers["content-type"] = "application/json";
   // Omitting credentials keeps the browser from prompting for a password.
   const options = { method, headers, signal, credentials: "omit", cache: "no-store" };
   const response = await fetch(path, { ...options, body: JSON.stringify(body) });
   if (response.ok) return response;
   const failure = await response.json().catch(() => ({}));
-  throw new ApiError(response.status, failure.error ?? `HTTP status ${response.status}`);
+  throw new ApiError(response.status, failure.error ?? `HTTP status ${response.status}`, failure.kind);
 }
 
 /** The path of a route that acts on one shard. */
@@ -78,7 +80,8 @@ export async function query(target, sql, args = []) {
 }
 
 /** Sends `method` to the resource whose path has these `parts`, and returns the JSON response. */
-export const call = async (method, parts, body) => (await request(parts.map(encodeURIComponent).join("/"), { method, body })).json();
+export const call = async (method, parts, body, confirm) =>
+  (await request(parts.map(encodeURIComponent).join("/"), { method, body, confirm })).json();
 
 /** A function that passes a fresh response of `path` to `show`, or puts the error in the element `id`. */
 export function polled(path, id, show) {

@@ -90,8 +90,21 @@ impl Node {
 
     /// Like [`Node::post`], with any method.
     pub fn send(&self, method: &str, path: &str, body: &Value) -> Result<(u16, Value), String> {
+        self.send_confirmed(method, path, body, "")
+    }
+
+    /// Like [`Node::send`], and confirms these `effects`.
+    pub fn send_confirmed(
+        &self,
+        method: &str,
+        path: &str,
+        body: &Value,
+        effects: &str,
+    ) -> Result<(u16, Value), String> {
         let token = self.admin_token();
-        let headers = format!("host: node\r\nauthorization: Bearer {token}\r\n{JSON_CONTENT}");
+        let headers = format!(
+            "host: node\r\nauthorization: Bearer {token}\r\nx-quorate-confirm: {effects}\r\n{JSON_CONTENT}"
+        );
         let (code, response) =
             self.request(method, path, &headers, &body.to_string(), RESPONSE_TIMEOUT)?;
         let (_, body) = response.split_once("\r\n\r\n").ok_or("no answer")?;

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use quorate_core::engine::{Fault, MetadataRecord};
@@ -33,6 +33,7 @@ pub const UPLOAD_BYTES_MAX: u64 = 1 << 40;
 #[derive(Debug)]
 pub struct UploadFile {
     number: u64,
+    files: CopyFiles,
     dir: PathBuf,
     path: PathBuf,
     /// `None` only during drop.
@@ -51,7 +52,15 @@ impl UploadFile {
         fresh_dir(&dir)?;
         let path = dir.join(FILE);
         let file = File::create_new(&path).map_err(|error| io_fault(&path, &error))?;
-        Ok(Self { number, dir, path, file: Some(file), bytes: 0, foreign_keys: true })
+        Ok(Self {
+            number,
+            files: files.clone(),
+            dir,
+            path,
+            file: Some(file),
+            bytes: 0,
+            foreign_keys: true,
+        })
     }
 
     /// Sets whether foreign keys will be enforced if this is a plain SQLite file. A Quorate backup
@@ -91,13 +100,17 @@ impl UploadFile {
     }
 
     fn try_write(&mut self, part: &[u8]) -> Result<(), Fault> {
+        if self.bytes == 0 {
+            // A disk that is full loses these archives within seconds in any case.
+            self.files.evict_archives(disk_space::measure(&self.dir)?.spare_to_recover());
+        }
         self.bytes += part.len() as u64;
         if self.bytes > UPLOAD_BYTES_MAX {
             return Err(Fault::Full(format!(
                 "the uploaded file exceeds the limit of {UPLOAD_BYTES_MAX} bytes"
             )));
         }
-        // Do not evict archives here: one of them may be the source of this upload.
+        // Evict no archive for the upload itself: it may be invalid, or be read from one of them.
         disk_space::check(&self.dir, part.len() as u64)?;
         self.file()?.write_all(part).map_err(|error| io_fault(&self.path, &error))
     }
@@ -118,6 +131,23 @@ impl UploadFile {
         // The file may have been replaced, and the old one occupies space while it is open.
         self.file = Some(File::open(&self.path).map_err(|error| io_fault(&self.path, &error))?);
         Ok(())
+    }
+
+    /// The size of the used pages of a [checked](Self::check) upload, to which a quota applies.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn used_bytes(&self) -> Result<u64, Fault> {
+        let (file, mut header) = (self.file()?, [0; 40]);
+        let read = file.read_exact_at(&mut header, 0).and_then(|()| file.metadata());
+        let bytes = read.map_err(|error| io_fault(&self.path, &error))?.len();
+        // See https://sqlite.org/fileformat.html#the_database_header.
+        let page_bytes = match u16::from_be_bytes([header[16], header[17]]) {
+            1 => 65_536,
+            size => u64::from(size),
+        };
+        let free_pages = u32::from_be_bytes([header[36], header[37], header[38], header[39]]);
+        Ok(bytes.saturating_sub(u64::from(free_pages) * page_bytes))
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::configuration::UserRole;
 use serde::{Deserialize, Serialize};
 
+use super::confirmation::Consequence;
 use super::settings::SettingsJson;
 
 /// The body of `PUT /db/{db}`.
@@ -17,6 +18,17 @@ pub(crate) struct CreateRequest {
     pub(crate) like: Option<String>,
     /// Only describe the effect.
     pub(crate) dry_run: bool,
+}
+
+/// The start of the body of `POST /db/{db}/import`, if that has a file for each of several shards.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct ImportRequest {
+    /// As in [`CreateRequest`].
+    pub(crate) settings: SettingsJson,
+    pub(crate) like: Option<String>,
+    /// The size of each shard's file. The files follow in the order of these names.
+    pub(crate) files: BTreeMap<String, u64>,
 }
 
 /// The body of `PATCH /db/{db}`.
@@ -61,6 +73,9 @@ pub(crate) struct DatabaseView {
     /// has no shards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) awaited_from: Option<String>,
+    /// Whether it is being imported, and so accepts no requests yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) loading: bool,
     /// The caller's role on it.
     pub(crate) role: Option<UserRole>,
     /// In `GET /db/{db}` only.
@@ -93,6 +108,9 @@ pub(crate) struct ChangePlan {
     pub(crate) moves: PlannedChanges,
     /// A description of the data lost with each dropped shard.
     pub(crate) lost: Vec<String>,
+    /// The effects that the real request must confirm.
+    #[serde(default)]
+    pub(crate) consequences: Vec<Consequence>,
 }
 
 /// Human-readable lists of changes.

@@ -4,6 +4,7 @@ pub(crate) mod activity;
 pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod cluster_stats;
+pub(crate) mod confirmation;
 pub(crate) mod copy_status;
 pub(crate) mod databases;
 pub(crate) mod maintenance;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use ureq::http::{Method, Request};
 
 use super::{COMMAND_TIMEOUT, Client};
+use crate::api::confirmation;
 use crate::exit::Failure;
 
 /// Encodes a name for a path or a query.
@@ -34,6 +35,7 @@ impl Client {
             .uri(format!("{}{path}", self.url))
             .header("authorization", self.require_auth_header("making changes")?)
             .header("content-type", "application/json")
+            .header(confirmation::HEADER, self.confirmation())
             .body(body.map(|body| body.to_string()).unwrap_or_default())
             .map_err(|error| self.transport_failure(&error.into()))?;
         let request = self.agent.configure_request(request).timeout_global(Some(COMMAND_TIMEOUT));

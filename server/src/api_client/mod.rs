@@ -22,6 +22,7 @@ pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
 pub(crate) use self::native::NativeTarget;
 use self::socket::{ConnectedFlag, Destination};
+use crate::api::confirmation::{self, Hazard};
 use crate::api::sql::OWNER_AWAY;
 use crate::cli::Target;
 use crate::exit::Failure;
@@ -44,6 +45,8 @@ pub(crate) struct Client {
     authorization: Authorization,
     agent: Agent,
     connected: ConnectedFlag,
+    /// The hazards that its changes and uploads confirm.
+    confirmed: Vec<Hazard>,
     /// The address or data directory as the user specified it, for messages.
     pub(crate) label: String,
 }
@@ -85,7 +88,7 @@ impl Client {
         let destination = Destination { address: target.address, allows_plaintext };
         let (agent, connected) = socket::agent(config, destination);
         let Endpoint { url, label, .. } = endpoint;
-        Ok(Self { url, destination, authorization, agent, connected, label })
+        Ok(Self { url, destination, authorization, agent, connected, confirmed: Vec::new(), label })
     }
 
     /// A client for the same node, to be used by another thread.
@@ -93,7 +96,26 @@ impl Client {
         let (agent, connected) = socket::agent(self.agent.config().clone(), self.destination);
         let Self { url, authorization, label, .. } = self;
         let (url, authorization, label) = (url.clone(), authorization.clone(), label.clone());
-        Self { url, destination: self.destination, authorization, agent, connected, label }
+        let confirmed = self.confirmed.clone();
+        Self {
+            url,
+            destination: self.destination,
+            authorization,
+            agent,
+            connected,
+            confirmed,
+            label,
+        }
+    }
+
+    /// This client, whose changes and uploads also confirm `hazards`.
+    pub(crate) fn confirming(mut self, hazards: impl IntoIterator<Item = Hazard>) -> Self {
+        self.confirmed.extend(hazards);
+        self
+    }
+
+    fn confirmation(&self) -> String {
+        Vec::from_iter(self.confirmed.iter().map(|hazard| hazard.name())).join(",")
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -182,6 +204,7 @@ impl Client {
         let request = self.agent.post(format!("{}{path}", self.url));
         let request = request.header("authorization", authorization);
         let request = request.header("content-type", "application/vnd.sqlite3");
+        let request = request.header(confirmation::HEADER, self.confirmation());
         // A node that refuses the request closes the connection. Wait for its verdict before
         // sending the body, or a write error would hide the reason.
         let request = request.header("expect", "100-continue");

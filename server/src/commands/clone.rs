@@ -3,7 +3,7 @@
 use super::backup::fetch;
 use super::backups::working_dir;
 use super::database_file::DatabaseSource;
-use super::{db, warn_if_pending};
+use super::{db, import};
 use crate::api::databases::{CreateRequest, DatabaseView};
 use crate::api::settings::SettingsJson;
 use crate::api_client::Client;
@@ -25,7 +25,7 @@ pub(super) fn create(
     let view: DatabaseView = client.get(&format!("/db/{source}"))?;
     let request = CreateRequest { settings, like: Some(source.to_owned()), dry_run: false };
     db::check_creation(client, name, request.clone())?;
-    let (dir, mut files, mut bytes) = (working_dir(None)?, Vec::new(), 0);
+    let (dir, mut files, mut bytes) = (working_dir(None)?, import::Files::new(), 0);
     for shard in view.shards.keys() {
         let file = dir.path().join(format!("{shard}.sqlite"));
         let download = fetch(client, source, shard, &file, allow_stale)?;
@@ -36,20 +36,9 @@ pub(super) fn create(
         quorate_io::sqlite::purge_deleted_rows(&file).map_err(|error| {
             Failure::Storage(format!("cannot clone {source}/{shard}: {error}; nothing was changed"))
         })?;
-        files.push((shard, DatabaseSource::open(&file)?.into_database()?));
+        files.insert(shard.clone(), DatabaseSource::open(&file)?.into_database()?);
     }
     drop(dir);
-    db::create(client, name, &request)?;
-    for (shard, file) in files {
-        match file.upload(client, &format!("/db/{name}/restore?shard={shard}")) {
-            Ok(response) => warn_if_pending(&response.pending),
-            Err(failure) => {
-                if db::remove(client, name).is_err() {
-                    eprintln!("database {name} is incomplete; run `quorate db drop {name}`");
-                }
-                return Err(failure);
-            }
-        }
-    }
+    import::create(client, name, request, files)?;
     Ok(format!("from database {source} ({bytes} bytes)"))
 }

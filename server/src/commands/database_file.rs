@@ -77,17 +77,32 @@ impl DatabaseSource {
 
 /// A complete SQLite database.
 pub(super) struct DatabaseFile {
-    file: File,
-    bytes: u64,
+    pub(super) file: File,
+    pub(super) bytes: u64,
 }
 
 impl DatabaseFile {
+    /// Opens a file that this program has written.
+    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
+        let file = File::open(path).map_err(Failure::refused)?;
+        Ok(Self { bytes: file.metadata().map_err(Failure::refused)?.len(), file })
+    }
+
     /// Posts the file to `path` and waits until it has been restored.
     pub(super) fn upload(self, client: &Client, path: &str) -> Result<RestoreResponse, Failure> {
-        let progress = Progress::new("uploading", Some(self.bytes));
-        let mut body = progress.wrap(self.file, "validating and distributing");
-        client.upload(path, &mut body)
+        upload(client, path, self.file, self.bytes)
     }
+}
+
+/// Posts a body of `bytes` bytes to `path`, and shows the progress.
+pub(super) fn upload(
+    client: &Client,
+    path: &str,
+    body: impl io::Read,
+    bytes: u64,
+) -> Result<RestoreResponse, Failure> {
+    let progress = Progress::new("uploading", Some(bytes));
+    client.upload(path, &mut progress.wrap(body, "validating and distributing"))
 }
 
 fn check_sidecars(path: &Path, name: &str) -> Result<(), Failure> {

@@ -10,8 +10,9 @@ use ureq::http::Method;
 use super::database_file::DatabaseSource;
 use super::db_config::{ConfigArgs, Placement, SettingArgs};
 use super::usage::UsageArgs;
-use super::{clone, commit_change, db_config, print_warnings, warn_if_pending};
+use super::{clone, commit_change, db_config, import};
 use crate::api::admin::Change;
+use crate::api::confirmation::Hazard;
 use crate::api::databases::{CreateRequest, DatabaseView};
 use crate::api::settings::SettingsJson;
 use crate::api::sql::{SqlBody, SqlResponse, StatementBody};
@@ -19,7 +20,7 @@ use crate::api_client::{Client, segment};
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
-use crate::output::{print, print_json, table, terminal};
+use crate::output::{print, print_json, table};
 
 const FOREIGN_KEYS_OFF: &str = "PRAGMA default_foreign_keys = OFF";
 
@@ -74,7 +75,9 @@ Example:
 
 Each server moves the database's files to backup/databases in its data directory. They are kept
 until the disk space is needed for another copy; delete them to free the space sooner. To undo a
-drop, run `quorate db create demo`, then `quorate restore demo FILE` with the archived copy.sqlite.")]
+drop, run `quorate db create demo --from FILE` with the archived copy.sqlite.
+
+The grants that name the database end with it, and so do its signed tokens.")]
     Drop {
         /// Database name
         name: String,
@@ -168,6 +171,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             target,
         } => {
             let initial = placement.added_to(db_config::read_settings(db_config.as_deref())?);
+            let initial = settings.added_to(initial);
             let details = match (from, from_db) {
                 (Some(file), _) => create_from(target, name, initial, file)?,
                 (_, Some(source)) => {
@@ -199,9 +203,9 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             Ok(())
         }
         Db::Drop { name, yes, target } => {
-            if !yes && terminal::is_interactive() {
-                let question = format!("drop database {name} on all servers?");
-                confirm(&question, "pass --yes to drop it")?;
+            if !yes {
+                let question = format!("drop database {name} with all its data, on all servers?");
+                confirm(&question, &format!("pass --yes to drop {name} with all its data"))?;
             }
             let version = remove(&Client::find(target)?, name)?;
             println!("dropped database {name} (configuration version {version})");
@@ -249,8 +253,10 @@ pub(super) fn check_creation(
     client.change::<Change>(Method::PUT, &database_path(name)?, &request).map(drop)
 }
 
+/// Drops a database, which the operator must have confirmed.
 pub(super) fn remove(client: &Client, name: &str) -> Result<u64, Failure> {
-    commit_change(client, Method::DELETE, &database_path(name)?, &())
+    let client = client.with_own_connections().confirming([Hazard::DropsData]);
+    commit_change(&client, Method::DELETE, &database_path(name)?, &())
 }
 
 fn database_path(name: &str) -> Result<String, Failure> {
@@ -273,31 +279,14 @@ fn create_from(
     settings: SettingsJson,
     file: &Path,
 ) -> Result<String, Failure> {
-    /// Nodes accept 16 KiB of request line and headers.
-    const PATH_BYTES_MAX: usize = 12 * 1024;
-
-    let json = serde_json::json!(settings).to_string();
-    let path = format!("/db/{}/import?settings={}", segment(name), segment(&json));
-    if path.len() > PATH_BYTES_MAX {
-        return Err(Failure::usage(
-            "the configuration is too long for --from; create the database, then run `quorate \
-             restore`",
-        ));
-    }
     let source = DatabaseSource::open(file)?;
     let client = Client::find(target)?;
+    let request = CreateRequest { settings, ..CreateRequest::default() };
     // Catch an invalid request before reading a large dump.
-    check_creation(&client, name, CreateRequest { settings, ..CreateRequest::default() })?;
+    check_creation(&client, name, request.clone())?;
     let source_name = source.name.clone();
-    let response =
-        source.into_database()?.upload(&client, &path).map_err(|failure| match failure {
-            Failure::OutcomeUnknown(message) => Failure::OutcomeUnknown(format!(
-                "{message}. If database {name} exists and is empty, drop it and try again"
-            )),
-            other => other,
-        })?;
-    print_warnings(&response.warnings);
-    warn_if_pending(&response.pending);
+    let files = [(MAIN.to_owned(), source.into_database()?)].into();
+    let response = import::create(&client, name, request, files)?;
     Ok(format!("from {source_name} ({} bytes)", response.bytes))
 }
 
@@ -336,6 +325,10 @@ pub(crate) fn format_databases(databases: &[DatabaseView]) -> String {
         if let Some(server) = &database.awaited_from {
             let row = format!("waiting for {server} to import it from its previous cluster");
             table.add_row([database.name.as_str(), "-", "-", &row]);
+        }
+        if database.loading {
+            table.add_row([database.name.as_str(), "-", "-", "being imported"]);
+            continue;
         }
         for (name, shard) in &database.shards {
             let copies = shard.copies.iter().map(|(server, status)| format!("{server} {status}"));

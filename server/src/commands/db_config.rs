@@ -11,6 +11,7 @@ use ureq::http::Method;
 use super::db::{Switch, format_databases, read_text_file};
 use super::{print_warnings, warn_if_pending};
 use crate::api::admin::Change;
+use crate::api::confirmation::Hazard;
 use crate::api::databases::{ChangePlan, ConfigureRequest, DatabaseView};
 use crate::api::settings::SettingsJson;
 use crate::api_client::Client;
@@ -43,6 +44,9 @@ pub(crate) struct ConfigArgs {
     /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
+    /// With --yes: apply the changes even if a shard then accepts no writes
+    #[arg(long, requires = "yes")]
+    force: bool,
     /// Print JSON: the configuration with the current placement, or the planned changes
     #[arg(long)]
     json: bool,
@@ -79,6 +83,9 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
         let hint = "pass --yes to apply the changes, or --dry-run to preview them";
         confirm("apply these changes?", hint)?;
     }
+    // A script that passes --yes has not seen the plan, and does not expect an outage.
+    let is_accepted = |kind: &Hazard| *kind == Hazard::DropsData || args.force || !args.yes;
+    let client = client.confirming(plan.consequences.iter().map(|it| it.kind).filter(is_accepted));
     let request = ConfigureRequest { expect: Some(plan.moves), dry_run: false, ..request };
     let version = configure(&client, name, &request)?;
     println!("changes applied (configuration version {version})");
@@ -170,13 +177,19 @@ impl SettingArgs {
         *self == Self::default()
     }
 
-    /// The settings that these flags replace. Any of the feed's limits or tables turns it on.
-    fn changes(&self, client: &Client, name: &str) -> Result<SettingsJson, Failure> {
-        let (mut settings, mut feed) = <(SettingsJson, SettingsJson)>::default();
+    /// `settings` with those of these flags that do not depend on the database's present ones.
+    pub(super) fn added_to(&self, mut settings: SettingsJson) -> SettingsJson {
         settings
             .set("concurrentTransactions", self.concurrent_transactions.map(|it| it == Switch::On));
         settings.set("maxSize", self.max_size);
         settings.set("statementTimeout", self.statement_timeout);
+        settings
+    }
+
+    /// The settings that these flags replace. Any of the feed's limits or tables turns it on.
+    fn changes(&self, client: &Client, name: &str) -> Result<SettingsJson, Failure> {
+        let (mut settings, mut feed) =
+            (self.added_to(SettingsJson::default()), SettingsJson::default());
         let tables = self.change_feed_tables.clone();
         feed.set("tables", tables.map(|tables| if tables == ["*"] { Vec::new() } else { tables }));
         feed.set("maxAge", self.change_feed_max_age);
@@ -196,6 +209,8 @@ impl SettingArgs {
     /// Changes the settings of a database that has just been created.
     pub(super) fn apply(&self, client: &Client, name: &str) -> Result<(), Failure> {
         let settings = self.changes(client, name)?;
+        // The flags may shorten or turn off a feed that the defaults have begun.
+        let client = &client.with_own_connections().confirming([Hazard::DropsData]);
         configure(client, name, &ConfigureRequest { settings, ..Default::default() }).map(drop)
     }
 }
@@ -236,7 +251,7 @@ pub(super) fn format_plan(name: &str, plan: &ChangePlan) -> String {
         }
         lines.iter().for_each(|line| text += &format!("  {line}\n"));
     }
-    for line in &plan.lost {
+    for line in plan.consequences.iter().map(|it| &it.message).chain(&plan.lost) {
         text += &format!("!!! {line}.\n");
     }
     if !plan.lost.is_empty() {

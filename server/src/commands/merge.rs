@@ -10,6 +10,7 @@ use ureq::http::Method;
 
 use super::commit_change;
 use crate::api::admin::{ArchiveView, Change, MergeRequest};
+use crate::api::confirmation::Hazard;
 use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
 use crate::cli::Target;
@@ -26,7 +27,7 @@ const SHORT_ID: usize = 8;
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
-  quorate merge --into 1a2b3c4d --data /srv/quorate
+  quorate merge --into 1a2b3c4d --yes --data /srv/quorate
 
 Run it once, on a master of the cluster to dissolve. All servers of that cluster join the other.
 A database whose name exists in both clusters is replaced by the other cluster's and archived under
@@ -36,6 +37,9 @@ pub(crate) struct Merge {
     /// The id of the cluster that remains, as shown in the SPLIT message of `quorate status`
     #[arg(long, value_name = "CLUSTER")]
     into: String,
+    /// Confirm that databases whose names exist in both clusters are archived and replaced
+    #[arg(long)]
+    yes: bool,
     /// How long to wait for the merge
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     timeout: u64,
@@ -45,7 +49,8 @@ pub(crate) struct Merge {
 
 /// Repeats the request until the node and its former peers have joined the other cluster.
 pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
-    let client = Client::find(args.target.one_node()?)?;
+    let client =
+        Client::find(args.target.one_node()?)?.confirming(args.yes.then_some(Hazard::DropsData));
     let before: StatusView = client.get("/status")?;
     let request = MergeRequest { into: full_id(&args.into, &before)? };
     let old_archives: Vec<ArchiveView> = client.get("/admin/archives")?;

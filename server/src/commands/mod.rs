@@ -8,6 +8,7 @@ mod clone;
 mod database_file;
 pub(crate) mod db;
 mod db_config;
+mod import;
 pub(crate) mod key;
 mod logging;
 pub(crate) mod merge;

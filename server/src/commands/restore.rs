@@ -10,6 +10,7 @@ use super::backup::stuck_shard;
 use super::backups::restore::{self as point_in_time, PointInTime};
 use super::database_file::DatabaseSource;
 use super::warn_if_pending;
+use crate::api::confirmation::Hazard;
 use crate::api::databases::DatabaseView;
 use crate::api::maintenance::RestoreResponse;
 use crate::api::view::StatusView;
@@ -66,17 +67,18 @@ pub(crate) struct Restore {
 
 pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     match &args.file {
-        Some(file) => replace_contents(args, &args.database, (file, None), args.yes),
+        Some(file) => replace_contents(args, &args.database, (file, None), |_| Ok(())),
         None => point_in_time::run(args),
     }
 }
 
 /// Replaces the shard `destination` with a file, which messages call `description` if there is one.
+/// Calls `prepare` once the operator has confirmed that.
 pub(super) fn replace_contents(
     args: &Restore,
     destination: &str,
     (file, description): (&Path, Option<String>),
-    confirmed: bool,
+    prepare: impl FnOnce(&Client) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let (database, shard) = parse_database_name(destination)?;
     let shard = shard.unwrap_or(MAIN);
@@ -99,7 +101,7 @@ pub(super) fn replace_contents(
         );
         return Err(Failure::Refused(problem));
     }
-    if !confirmed {
+    if !args.yes {
         if let Some(stuck) = stuck_shard(&client, database, shard) {
             eprintln!("warning: {stuck}");
         }
@@ -109,6 +111,8 @@ pub(super) fn replace_contents(
         );
         confirm(&question, "pass --yes to replace all contents")?;
     }
+    prepare(&client)?;
+    let client = client.confirming([Hazard::DropsData]);
     let path = format!("/db/{database}/restore?shard={shard}&timeout_ms={}", args.timeout * 1000);
     let response = source.into_database()?.upload(&client, &path);
     let response = response.map_err(|failure| match failure {

@@ -11,6 +11,7 @@ use super::commit_change;
 use super::db::shard_path;
 use super::db_config::{format_plan, preview};
 use crate::api::admin::{DrainRequest, RegistrationRequest, RoleRequest, TieBreakerRequest};
+use crate::api::confirmation::Hazard;
 use crate::api::databases::{CopyRequest, OwnerRequest};
 use crate::api::view::StatusView;
 use crate::api_client::{Client, segment};
@@ -56,6 +57,12 @@ after a restart.")]
     Remove {
         /// Server name or ID
         server: String,
+        /// Remove it even if the cluster or a shard then has no quorum
+        #[arg(long)]
+        force: bool,
+        /// Remove it even if it has the only complete copy of a shard
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -66,6 +73,9 @@ after a restart.")]
         server: String,
         /// The new role
         role: Role,
+        /// Change it even if the cluster or a shard then has no quorum
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -161,31 +171,44 @@ pub(crate) fn run(args: &Server) -> Result<(), Failure> {
         Server::Drain { server, cancel: true, target } => {
             let request = DrainRequest { draining: false };
             change(
-                target,
+                &Client::find(target)?,
                 (Method::PUT, server, "/drain"),
                 &request,
                 "is not being drained, and may take copies",
             )
         }
-        Server::Remove { server, target } => {
-            change(target, (Method::DELETE, server, ""), &(), "was removed from the cluster")
+        Server::Remove { server, force, yes, target } => {
+            let hazards = [force.then_some(Hazard::EndsQuorum), yes.then_some(Hazard::DropsData)];
+            let client = Client::find(target)?.confirming(hazards.into_iter().flatten());
+            change(&client, (Method::DELETE, server, ""), &(), "was removed from the cluster")
         }
-        Server::SetRole { server, role, target } => {
+        Server::SetRole { server, role, force, target } => {
             let (role, outcome) = match role {
                 Role::Master => (configuration::Role::Master, "is a master"),
                 Role::Replica => (configuration::Role::Replica, "is a replica"),
             };
-            change(target, (Method::PUT, server, "/role"), &RoleRequest { role }, outcome)
+            let client = Client::find(target)?.confirming(force.then_some(Hazard::EndsQuorum));
+            change(&client, (Method::PUT, server, "/role"), &RoleRequest { role }, outcome)
         }
         Server::SetStatic { server, target } => {
             let request = RegistrationRequest { registration: Registration::Static };
             let outcome = "is static: it remains a member while it is down";
-            change(target, (Method::PUT, server, "/registration"), &request, outcome)
+            change(
+                &Client::find(target)?,
+                (Method::PUT, server, "/registration"),
+                &request,
+                outcome,
+            )
         }
         Server::SetDynamic { server, target } => {
             let request = RegistrationRequest { registration: Registration::Dynamic };
             let outcome = "is dynamic: it is removed when it goes down";
-            change(target, (Method::PUT, server, "/registration"), &request, outcome)
+            change(
+                &Client::find(target)?,
+                (Method::PUT, server, "/registration"),
+                &request,
+                outcome,
+            )
         }
         Server::SetTieBreaker { servers, target, .. } => set_tie_breakers(servers, target),
         Server::SetOwner { database, server, target, .. } => {
@@ -201,13 +224,13 @@ pub(crate) fn run(args: &Server) -> Result<(), Failure> {
 }
 
 fn change(
-    target: &Target,
+    client: &Client,
     (method, server, resource): (Method, &str, &str),
     request: &impl Serialize,
     outcome: &str,
 ) -> Result<(), Failure> {
     let path = format!("/admin/servers/{}{resource}", segment(server));
-    let version = commit_change(&Client::find(target)?, method, &path, request)?;
+    let version = commit_change(client, method, &path, request)?;
     println!("{server} {outcome} (configuration version {version})");
     Ok(())
 }

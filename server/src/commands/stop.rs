@@ -64,7 +64,7 @@ fn leave(client: &Client) -> Result<(), Failure> {
     if let Some(loss) = warnings.first() {
         return Err(Failure::Refused(format!(
             "{name} is drained, but was neither removed nor stopped: {loss}. Then run this command \
-             again. To remove it anyway, run `quorate server remove {name}`"
+             again. To remove it anyway, run `quorate server remove {name} --force`"
         )));
     }
     let _: Change = client.change(Method::DELETE, &format!("/admin/servers/{node}"), &())?;

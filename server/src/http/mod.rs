@@ -16,6 +16,7 @@
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 
 mod body;
+mod confirmed;
 mod cors;
 mod cut_off;
 mod error;
@@ -328,7 +329,10 @@ fn router(app: App) -> Router {
     let databases = Router::new()
         .route("/db/{db}/owner", put(routes::databases::set_owner))
         .route("/db/{db}/copies/{server}", patch(routes::databases::change_copy))
-        .route("/db/{db}/signed-tokens", delete(routes::keys::revoke_tokens))
+        .route(
+            "/db/{db}/signed-tokens",
+            delete(routes::keys::revoke_tokens).patch(routes::keys::inherit),
+        )
         .route("/db/{db}/sync", post(routes::copies::sync))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .route(

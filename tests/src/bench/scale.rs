@@ -213,7 +213,7 @@ fn memory(lab: &Lab, duration: Duration) {
     thread::sleep(idle::SETTLE);
     report("idle again", "at most 40");
     eventually("the database is dropped", TIMEOUT, || {
-        match cluster.nodes[0].send("DELETE", "/db/bench", &json!({}))? {
+        match cluster.nodes[0].send_confirmed("DELETE", "/db/bench", &json!({}), "drops-data")? {
             (200 | 404, _) => Ok(()),
             (_, error) => Err(error.to_string()),
         }

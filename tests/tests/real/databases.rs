@@ -41,7 +41,7 @@ fn database_replicates_to_all_nodes_including_a_late_joiner() {
     lab.await_cluster(&nodes);
     await_exact_ids(&nodes, &[1].into());
     await_listed_online(&nodes[2], 3, SETTLE_TIMEOUT);
-    nodes[2].run_ok(&["db", "drop", "demo"]);
+    nodes[2].run_ok(&["db", "drop", "demo", "--yes"]);
     eventually("the database is dropped", SETTLE_TIMEOUT, || {
         nodes[0].sql("demo", "SELECT 1").check(1, &["database 'demo' does not exist"])
     });

@@ -85,7 +85,7 @@ fn replaced_and_dropped_copies_are_archived_intact_and_three_are_kept() {
     assert_eq!(counts, [30, 40, 50]);
     assert!(nodes[0].archived_copies().is_empty(), "no copy was replaced on n1");
     await_exact_ids(&nodes, &(0..next).collect());
-    nodes[2].run_ok(&["db", "drop", "demo"]);
+    nodes[2].run_ok(&["db", "drop", "demo", "--yes"]);
     for (index, node) in nodes.iter().enumerate() {
         let archived = eventually("the dropped database is archived", SETTLE_TIMEOUT, || {
             let archived = node.archived_copies();

@@ -60,7 +60,7 @@ fn nearly_full_disk_rejects_growth_but_allows_reads_and_drops() {
     eventually("reads still work", SETTLE_TIMEOUT, || {
         node.sql("demo", "SELECT count(*) > 3 FROM big").check(0, &[])
     });
-    node.run_ok(&["db", "drop", "demo"]);
+    node.run_ok(&["db", "drop", "demo", "--yes"]);
     eventually("writes succeed after the drop", SETTLE_TIMEOUT, || {
         node.sql("other", "INSERT INTO t VALUES (1)").check(0, &[])
     });

@@ -271,6 +271,20 @@ fn full_disks_admit_deletes_and_return_the_space() {
 }
 
 #[test]
+fn database_is_imported_just_after_a_drop_has_freed_a_full_disk() {
+    let lab = Lab::loopback();
+    let _disks = small_disks(&lab, 1);
+    let nodes = with_database(&lab, 1);
+    let (node, file) = (&nodes[0], lab.path_string("demo.sqlite"));
+    (0..25).for_each(|_| write(node, &insert(100)));
+    node.run_ok(&["backup", "demo", &file]);
+    (0..1_000).find_map(|_| refusal(node, &insert(100))).expect("a refusal");
+    node.run_ok(&["db", "drop", "demo", "--yes"]);
+    node.run_ok(&["db", "create", "demo", "--from", &file]);
+    assert_eq!(node.query("demo", "SELECT count(*) FROM t"), Ok(vec![json!([2_500])]));
+}
+
+#[test]
 fn backup_that_loses_its_retention_reports_it_and_takes_a_snapshot() {
     let lab = Lab::loopback();
     let _disks = small_disks(&lab, 1);

@@ -212,8 +212,9 @@ fn events_after_the_first_list_only_the_databases_that_have_changed() {
     let lab = Lab::loopback();
     let node = lab.cluster(1).remove(0);
     let change = |method, name| {
-        let (code, body) =
-            node.send(method, &format!("/db/{name}"), &serde_json::json!({})).unwrap();
+        let (code, body) = node
+            .send_confirmed(method, &format!("/db/{name}"), &serde_json::json!({}), "drops-data")
+            .unwrap();
         assert!(code < 300, "{body}");
     };
     ["kept", "gone"].into_iter().for_each(|name| change("PUT", name));

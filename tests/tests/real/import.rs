@@ -128,7 +128,7 @@ fn name_conflict_is_reported_as_a_split_until_one_database_is_dropped() {
     }
     nodes[0].execute("demo", "INSERT INTO t VALUES (6, 'here')").unwrap();
     nodes[2].execute("demo", "INSERT INTO t VALUES (106, 'there')").unwrap();
-    nodes[2].run_ok(&["db", "drop", "demo"]);
+    nodes[2].run_ok(&["db", "drop", "demo", "--yes"]);
     lab.await_cluster(&nodes);
     await_ids(&nodes, "solo", |local_ids| *local_ids == (0..5).collect());
     await_ids(&nodes, "demo", |local_ids| local_ids.contains(&6) && !local_ids.contains(&106));

@@ -5,6 +5,7 @@
 mod access;
 mod addresses;
 mod arm64;
+mod atomic_imports;
 mod backups;
 mod bad_input;
 mod balancer;
@@ -19,6 +20,7 @@ mod commands;
 mod concurrent;
 mod conditions;
 mod config_files;
+mod confirmations;
 mod conflicts;
 mod console;
 mod continuous_backup;

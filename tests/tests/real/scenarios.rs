@@ -171,7 +171,7 @@ fn database_recreated_while_a_node_is_down_has_no_old_data() {
     insert_all(&nodes[0], 0..10);
     await_exact_ids(&nodes, &(0..10).collect());
     nodes[2].kill();
-    nodes[0].run_ok(&["db", "drop", "demo"]);
+    nodes[0].run_ok(&["db", "drop", "demo", "--yes"]);
     nodes[1].sql("demo", "SELECT 1").assert(1, &["does not exist"]);
     nodes[1].run_ok(&["db", "create", "demo"]);
     nodes[0].run_ok(&["sql", "demo", CREATE_T]);
@@ -179,7 +179,7 @@ fn database_recreated_while_a_node_is_down_has_no_old_data() {
     nodes[2].start();
     await_exact_ids(&nodes, &(100..110).collect());
     await_verified(&nodes[2], "demo");
-    nodes[2].run_ok(&["db", "drop", "demo"]);
+    nodes[2].run_ok(&["db", "drop", "demo", "--yes"]);
     for node in &nodes {
         eventually("the database is dropped", SETTLE_TIMEOUT, || match node.get("/db")? {
             (200, list) if list == json!([]) => Ok(()),
@@ -467,8 +467,8 @@ fn consistency_token_gives_read_your_writes_and_read_quorum_is_enforced() {
     let token = output["token"].as_str().expect("a token").to_owned();
     let query = ["sql", "demo", "SELECT count(*) FROM t", "--query", "--since", &token];
     nodes[1].run(&query).assert(0, &["40"]);
-    for args in [["db", "drop", "demo"], ["db", "create", "demo"]] {
-        nodes[0].run_ok(&args);
+    for args in [&["db", "drop", "demo", "--yes"][..], &["db", "create", "demo"]] {
+        nodes[0].run_ok(args);
     }
     nodes[0].run(&query).assert(1, &["StaleToken"]);
 

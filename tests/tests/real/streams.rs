@@ -498,7 +498,7 @@ fn snapshot_is_lost_after_resync_restore_and_drop() {
     let restore = ["restore", "demo", &backup, "--yes"];
     assert_lost_by(&addresses, &|| _ = cluster.nodes[0].run_ok(&restore));
     assert_lost_by(&addresses, &|| {
-        cluster.nodes[0].run_ok(&["db", "drop", "demo"]);
+        cluster.nodes[0].run_ok(&["db", "drop", "demo", "--yes"]);
         cluster.create_database();
     });
 }

@@ -66,7 +66,7 @@ def sign(key, **claims):
 
 def send(method, url, credentials, body=None):
     """Returns the status and the text of the response, or of its first event."""
-    headers = {"content-type": "application/json"}
+    headers = {"content-type": "application/json", "x-quorate-confirm": "drops-data"}
     if credentials:
         headers["authorization"] = credentials if " " in credentials else f"Bearer {credentials}"
     if not isinstance(body, bytes | None):
@@ -239,14 +239,41 @@ def revocation():
     old, new = add_key("old"), add_key("new")
     before, after, undated = issue(old), issue(new), sign(new, id="demo")
     assert opens(before) and opens(after) and opens(undated)
+    dropped = next(it["key"] for it in json.loads(quorate("key", "list", "--json")) if it["name"] == "old")
     quorate("key", "drop", "old")
+    assert "has been dropped" in run("key", "add", "old", "/dev/stdin", "--data", data, stdin=dropped)[1]
     assert not opens(before) and opens(after) and "old " not in quorate("key", "list")
+    ahead = sign(new, id="demo", iat=int(time.time()) + 2)
+    assert opens(ahead) and not opens(sign(new, id="demo", iat=int(time.time()) + 50))
     quorate("db", "revoke-tokens", "demo")
+    assert not opens(ahead)
+    former = add_user("former", "writer", "--db", "demo")
+    assert opens(former)
     fresh = issue(new)
     assert not opens(after) and not opens(undated) and opens(after, OTHER) and opens(fresh)
-    quorate("db", "drop", "demo")
+    quorate("db", "drop", "demo", "--yes")
     quorate("db", "create", "demo")
-    assert not opens(fresh) and opens(fresh, OTHER) and opens(issue(new))
+    assert not opens(former) and not opens(fresh) and opens(fresh, OTHER) and opens(issue(new))
+
+
+def restored():
+    """Restores `demo` into a cluster with the same keys. The last two arguments are its directory and the store."""
+    other, store = sys.argv[-2:]
+    for directory in [data, other]:
+        assert run("user", "add", "root", "--role", "admin", "--data", directory)[0] == 0
+    kept, dropped = add_key("kept"), add_key("dropped")
+    for key in json.loads(quorate("key", "list", "--json")):
+        assert run("key", "add", key["name"], "/dev/stdin", "--data", other, stdin=key["key"])[0] == 0
+    revoked = sign(kept, id="demo", iat=int(time.time()))
+    quorate("key", "drop", "dropped")
+    quorate("db", "revoke-tokens", "demo")
+    quorate("user", "add", "last", "--role", "reader")
+    eventually(lambda: "users:      2" in run("restore-cluster", "--dry-run", "--from", store, "--data", other)[1])
+    code, output = run("restore", "demo", "--from", store, "--data", other)
+    assert code == 0, output
+    tokens = [revoked, *(sign(key, id="demo", iat=int(time.time())) for key in [dropped, kept])]
+    statuses = [send("POST", f"{node}/db/demo/query", token, {"sql": "SELECT 1"})[0] for token in tokens]
+    assert statuses == [401, 401, 200], statuses
 
 
 def activity():

@@ -66,6 +66,27 @@ fn signed_tokens_end_with_their_key_a_revocation_or_their_database() {
 }
 
 #[test]
+fn revocations_follow_a_database_that_is_restored_into_another_cluster() {
+    let lab = Lab::loopback();
+    let store = lab.path_string("store");
+    let mut old = lab.nodes_with(1, ["--backup-to", &store, "--backup-interval", "200ms"]);
+    old = with_database_on(&lab, old);
+    let mut new = [lab.named("other", 1).with(["--group", "other"])];
+    lab.start(&mut new);
+    let args = [
+        lab.file("tenants.py", include_str!("tenants.py")),
+        "restored".to_owned(),
+        quorate().display().to_string(),
+        old[0].data_dir(),
+        format!("http://{}", new[0].http().expect("an HTTP port")),
+        new[0].data_dir(),
+        store,
+    ];
+    let args = args.each_ref().map(String::as_str);
+    lab.run_program(1, &tool_path("python"), &args).assert(0, &["all done"]);
+}
+
+#[test]
 fn running_work_is_listed_and_ended_by_cancel_or_revocation() {
     let log = run("activity", 3);
     assert_logged(&log, &["audit: cancellation requested", "\"user\":\"app\""]);

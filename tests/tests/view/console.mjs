@@ -217,6 +217,11 @@ try {
   await see("#summary", "0 failures");
   await see("#timeline", "Server down: n3");
   await screenshot("degraded");
+  await press("Remove n2");
+  await press("Confirm");
+  await see("#confirm[open]", /End the quorum.*writes to demo/s);
+  await press("Cancel");
+  await see("#message", "Nothing was changed");
   const syncs = () => page.locator("#timeline li", { hasText: /Copy in sync on n3: .*demo/ });
   const syncsBefore = await syncs().count();
   await ask("write and start n3");

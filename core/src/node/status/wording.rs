@@ -88,7 +88,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 ),
                 format!(
                     "To dissolve this cluster, archiving its conflicting databases and importing \
-                     the rest, run `quorate merge --into {other} --data DIR` on {seen_by}. To keep \
+                     the rest, run `quorate merge --into {other} --yes --data DIR` on {seen_by}. To keep \
                      this cluster's databases instead, see `quorate status` on the other cluster"
                 ),
             )

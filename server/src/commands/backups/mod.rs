@@ -4,6 +4,7 @@
 mod fate;
 pub(crate) mod recipients;
 pub(crate) mod restore;
+mod revocations;
 mod snapshot;
 
 use std::path::PathBuf;

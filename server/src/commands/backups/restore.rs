@@ -17,13 +17,14 @@ use quorate_io::backup::{
 use serde_json::json;
 
 use super::fate::{Fate, fates};
-use super::{StoreArgs, TimelineView, format_ranges, working_dir};
+use super::{StoreArgs, TimelineView, format_ranges, revocations, working_dir};
 use crate::api::databases::CreateRequest;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::parse_database_name;
-use crate::commands::db;
+use crate::commands::database_file::DatabaseSource;
 use crate::commands::restore::{Restore, replace_contents};
+use crate::commands::{db, import};
 use crate::exit::Failure;
 use crate::output::{print, print_json};
 
@@ -84,16 +85,27 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
         )));
     }
     let dir = working_dir(None)?;
-    let (file, _, point) = build(args, &reader, dir.path())?;
-    if !exists {
-        db::create(&client, database, &CreateRequest::default())?;
-        eprintln!(
-            "note: {database} was created with the default settings. Change them with `quorate db \
-             config`; `quorate restore-cluster` restores them with all databases"
-        );
-    }
+    let (file, timeline, point) = build(args, &reader, dir.path())?;
     let description = format!("the backup of {} at {point}", args.database);
-    replace_contents(args, destination, (&file, Some(description)), args.yes || !exists)
+    let inherit = |client: &Client| revocations::inherit(client, &reader, &timeline, database);
+    if exists {
+        return replace_contents(args, destination, (&file, Some(description)), inherit);
+    }
+    db::check_creation(&client, database, CreateRequest::default())?;
+    inherit(&client)?;
+    let files = [(MAIN.to_owned(), DatabaseSource::open(&file)?.into_database()?)].into();
+    let response = import::create(&client, database, CreateRequest::default(), files)?;
+    eprintln!(
+        "note: {database} was created with the default settings. Change them with `quorate db \
+         config`; `quorate restore-cluster` restores them with all databases"
+    );
+    if args.json {
+        return print_json(&response);
+    }
+    let (bytes, lsn) = (response.bytes, response.lsn);
+    print(&format!(
+        "restored {database}/{MAIN} ({bytes} bytes) from {description} as of entry {lsn}\n"
+    ))
 }
 
 fn to_file(args: &Restore, reader: &BackupReader, output: &Path) -> Result<(), Failure> {

@@ -1,7 +1,7 @@
 //! `quorate restore-cluster`: rebuilds a cluster from the continuous backup of another.
 //!
-//! The command keeps no state. Clients cannot write until it has finished, so a shard that has a
-//! schema has been restored, and a second run continues with the others.
+//! The command keeps no state. Each database is imported whole and clients cannot write until the
+//! end, so one that has a schema has been restored, and a second run continues with the others.
 
 mod plan;
 mod servers;
@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_core::WallTime;
-use quorate_core::configuration::MAIN;
 use quorate_io::backup::{BackupReader, format_time};
 use serde_json::{Value, json};
 use ureq::http::Method;
@@ -22,9 +21,10 @@ use ureq::http::Method;
 use self::plan::{DatabasePlan, Plan, ShardPlan};
 use super::backups::restore::{clock_warning, time};
 use super::backups::{StoreArgs, recipients, working_dir};
-use super::{commit_change, db, warn_if_pending};
+use super::database_file::DatabaseFile;
+use super::{commit_change, db, import};
 use crate::api::admin::{FinishRequest, RestorationRequest, TieBreakerRequest};
-use crate::api::maintenance::RestoreResponse;
+use crate::api::databases::DatabaseView;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
@@ -167,34 +167,41 @@ impl Restorer<'_> {
     }
 
     fn restore(&self, client: &Client, database: &DatabasePlan) -> Result<(), Failure> {
-        let (name, mut exists) = (&database.name, self.existing.contains(&database.name));
-        // Someone else may have created an empty one, with other settings.
-        if exists && !has_schema(client, name, MAIN)? {
+        let name = &database.name;
+        if self.existing.contains(name) {
+            if is_restored(client, name)? {
+                return Ok(());
+            }
             db::remove(client, name)?;
-            exists = false;
         }
-        if !exists {
-            db::create(client, name, &database.creation())?;
-        }
+        let mut files = import::Files::new();
         for ShardPlan { history, target } in &database.shards {
             let shard = &history.timeline.shard;
-            if exists && has_schema(client, name, shard)? {
-                continue;
-            }
+            // The open file outlives it, so nothing is left if the process is killed later.
             let dir = working_dir(None)?;
             let (file, point) = self.reader.restore_for_upload(history, *target, dir.path())?;
             if let Some(warning) = clock_warning(point) {
                 eprintln!("warning: {name}/{shard}: {warning}");
             }
-            let mut file = std::fs::File::open(file).map_err(Failure::refused)?;
-            // Nothing is left behind if the process is killed during the upload.
-            drop(dir);
-            let response: RestoreResponse =
-                client.upload(&format!("/db/{name}/restore?shard={shard}"), &mut file)?;
-            warn_if_pending(&response.pending);
+            files.insert(shard.clone(), DatabaseFile::open(&file)?);
         }
-        Ok(())
+        import::create_quietly(client, name, database.creation(), files).map(drop)
     }
+}
+
+/// Whether an earlier run has restored a database. Someone else may have created an empty one, with
+/// other settings, and the node may not have noticed yet that the run was killed.
+fn is_restored(client: &Client, database: &str) -> Result<bool, Failure> {
+    let view: DatabaseView = client.get(&format!("/db/{database}"))?;
+    if view.loading {
+        return Ok(false);
+    }
+    for shard in view.shards.keys() {
+        if has_schema(client, database, shard)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn has_schema(client: &Client, database: &str, shard: &str) -> Result<bool, Failure> {

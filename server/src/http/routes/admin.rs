@@ -16,9 +16,11 @@ use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
 use crate::api::admin::{Change, MergeRequest, OriginsRequest, TieBreakerRequest};
 use crate::api::backup::RecipientsRequest;
+use crate::api::confirmation::Hazard;
 use crate::api::version::{VersionRequest, VersionView};
 use crate::auth::Principal;
 use crate::http::body::JsonBody;
+use crate::http::confirmed::Confirmed;
 use crate::http::{ApiError, App, unavailable};
 
 pub(crate) async fn tie_breakers(
@@ -110,10 +112,18 @@ fn as_sent_by_browsers(origin: &str) -> Result<String, HostRejection> {
 pub(crate) async fn merge(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
+    confirmed: Confirmed,
     JsonBody(request): JsonBody<MergeRequest>,
 ) -> Result<(StatusCode, Change), Response> {
     app.auth.audit.action(&principal, "merge requested", json!(request));
-    let version = barrier::run(&app, Command::Merge { into: cluster_id(&request.into)? }).await?;
+    let (into, status) = (cluster_id(&request.into)?, app.status().await?);
+    let has_databases = status.configuration.is_some_and(|config| !config.databases.is_empty());
+    if has_databases && status.split_with.contains(&into) {
+        let effect = "this archives and replaces each database whose name the other cluster has too, \
+            and drops this cluster's users and keys";
+        confirmed.require(Hazard::DropsData, effect)?;
+    }
+    let version = barrier::run(&app, Command::Merge { into }).await?;
     Ok((StatusCode::ACCEPTED, Change { version: version.0, ..Change::default() }))
 }
 

@@ -1,6 +1,7 @@
 //! `/db` and `/db/{db}`: lists, creates, configures and drops databases.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -17,8 +18,9 @@ use tracing::warn;
 
 use super::barrier::{self, Changed};
 use super::sql::ShardParam;
-use super::{keys, preview};
+use super::{hazards, keys, preview};
 use crate::api::admin::Change;
+use crate::api::confirmation::Hazard;
 use crate::api::copy_status::copy_status;
 use crate::api::databases::{
     ConfigureRequest, CopyRequest, CreateRequest, DatabaseView, OwnerRequest, ShardView,
@@ -26,6 +28,7 @@ use crate::api::databases::{
 use crate::api::settings::SettingsJson;
 use crate::auth::{AuthRejection, Need, Principal};
 use crate::http::body::{Empty, JsonBody, JsonBodyOrDefault, NoBody};
+use crate::http::confirmed::Confirmed;
 use crate::http::{ApiError, App, unavailable};
 use crate::random::random_bytes;
 
@@ -78,6 +81,7 @@ fn views(
         id: id.to_string(),
         shards: BTreeMap::new(),
         awaited_from,
+        loading: configuration.loads.contains(name),
         role: principal.role_on(name, configuration),
         settings: None,
     };
@@ -122,15 +126,19 @@ pub(crate) async fn create(
     JsonBodyOrDefault(request): JsonBodyOrDefault<CreateRequest>,
 ) -> Result<(StatusCode, Change), Response> {
     let status = if request.dry_run { StatusCode::OK } else { StatusCode::CREATED };
-    Ok((status, create_database(&app, &principal, &name, request).await?))
+    let (config, id, rules) = prepare_creation(&app, &principal, &name, &request)?;
+    let command = ConfigCommand::CreateDatabase { name: name.clone(), id, rules };
+    Ok((status, apply(&app, &config, &name, command, request.dry_run).await?))
 }
 
-pub(super) async fn create_database(
+/// Authorizes the creation of a database, and returns the configuration with its id and rules.
+#[expect(clippy::result_large_err, reason = "the handlers return it as it is")]
+pub(super) fn prepare_creation(
     app: &App,
     principal: &Principal,
     name: &str,
-    request: CreateRequest,
-) -> Changed {
+    request: &CreateRequest,
+) -> Result<(Arc<Configuration>, DatabaseId, Box<DatabaseRules>), Response> {
     let is_basic = request.settings.iter().all(|(key, _)| TENANT_SETTINGS.contains(&key));
     for name in request.like.as_deref().into_iter().chain([name]) {
         authorize(app, principal, name, is_basic).map_err(IntoResponse::into_response)?;
@@ -143,9 +151,7 @@ pub(super) async fn create_database(
     };
     let rules = Box::new(request.settings.applied_to(&defaults).map_err(ApiError::invalid)?);
     let random = random_bytes().map_err(|it| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, it));
-    let id = DatabaseId(u128::from_le_bytes(random?));
-    let command = ConfigCommand::CreateDatabase { name: name.to_owned(), id, rules };
-    apply(app, &config, name, command, request.dry_run).await
+    Ok((config, DatabaseId(u128::from_le_bytes(random?)), rules))
 }
 
 pub(crate) async fn configure(
@@ -153,6 +159,7 @@ pub(crate) async fn configure(
     Extension(principal): Extension<Principal>,
     Path(name): Path<String>,
     _: Query<Empty>,
+    confirmed: Confirmed,
     JsonBody(request): JsonBody<ConfigureRequest>,
 ) -> Changed {
     authorize(&app, &principal, &name, true).map_err(IntoResponse::into_response)?;
@@ -174,6 +181,9 @@ pub(crate) async fn configure(
             different effect; no changes were made. Preview it again";
         return Err(ApiError::conflict(problem).into());
     }
+    if !request.dry_run {
+        confirmed.require_all(&hazards::of_settings(&config, &command))?;
+    }
     apply(&app, &config, &name, command, request.dry_run).await
 }
 
@@ -182,23 +192,25 @@ pub(crate) async fn remove(
     Extension(principal): Extension<Principal>,
     Path(name): Path<String>,
     _: Query<Empty>,
+    confirmed: Confirmed,
     _: NoBody,
 ) -> Changed {
-    drop_database(&app, &principal, name).await
-}
-
-pub(super) async fn drop_database(app: &App, principal: &Principal, name: String) -> Changed {
-    authorize(app, principal, &name, true).map_err(IntoResponse::into_response)?;
-    audit(app, principal, ("drop", &name), json!({}));
+    authorize(&app, &principal, &name, true).map_err(IntoResponse::into_response)?;
+    audit(&app, &principal, ("drop", &name), json!({}));
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
-    // Old tokens must not open a later database of this name. If the drop then fails, they stay
-    // revoked.
-    if config.databases.contains_key(&name)
-        && HostState::of(&config).signed_tokens.keys().next().is_some()
-    {
-        keys::revoke(app, name.clone()).await?;
+    let exists = config.databases.contains_key(&name);
+    let mut reserved = config.reservations.values().flat_map(|it| &it.databases);
+    let effect = format!("this drops database {name:.80} with all its data");
+    if let Err(refusal) = confirmed.require(Hazard::DropsData, effect) {
+        let is_known = exists || reserved.any(|database| database.name == name);
+        return Err(if is_known { refusal.into() } else { not_found(&name) });
     }
-    barrier::submit(app, ConfigCommand::DropDatabase { name }).await
+    let drop = barrier::submit(&app, ConfigCommand::DropDatabase { name: name.clone() });
+    // Old tokens must not open a later database of this name. If the drop fails, they stay revoked.
+    match exists && HostState::of(&config).signed_tokens.keys().next().is_some() {
+        true => keys::revoke_around(&app, &name, drop).await,
+        false => drop.await,
+    }
 }
 
 pub(crate) async fn set_owner(

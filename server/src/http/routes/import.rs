@@ -1,28 +1,37 @@
-//! `POST /db/{db}/import`: creates a database from the uploaded SQLite file.
+//! `POST /db/{db}/import`: creates a database from uploaded SQLite files.
 //!
-//! The node, not the client, drops the database again if the restore fails, so that a client that
-//! is killed during the upload leaves nothing behind.
+//! The database is [loading](quorate_core::configuration::Loads) until all files are in effect. They
+//! come in one request, so that the node notices a client that has died.
 
-use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
+use axum::{Extension, Json};
+use quorate_core::configuration::{ConfigCommand, DatabaseRules, MAIN, Rejection};
+use quorate_core::wire::BarrierScope;
+use quorate_core::{Command, DatabaseId};
 use serde::Deserialize;
-use tracing::warn;
 
-use super::databases;
-use super::restore::{self, RestoreParams};
-use crate::api::databases::CreateRequest;
+use super::copies::snapshot_result;
+use super::upload::{Upload, quota_of};
+use super::{barrier, databases, preview, restore};
+use crate::api::databases::{CreateRequest, ImportRequest};
+use crate::api::maintenance::RestoreResponse;
 use crate::auth::Principal;
-use crate::http::{ApiError, App, unavailable};
+use crate::http::{ApiError, App, DATABASE_BODY_BYTES_MAX, unavailable};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ImportParams {
-    /// As in [`CreateRequest`], which cannot be sent because the body is the file.
+    /// As in [`CreateRequest`], if the body is just the file of the main shard.
     settings: Option<String>,
+    /// The length of the [`ImportRequest`] with which the body begins otherwise.
+    request_bytes: Option<u64>,
 }
+
+/// Shards with the sizes of their files. A file without a size ends with the body.
+type Files = Vec<(String, Option<u64>)>;
 
 pub(crate) async fn import(
     State(app): State<App>,
@@ -30,48 +39,101 @@ pub(crate) async fn import(
     Path(name): Path<String>,
     Query(params): Query<ImportParams>,
     body: Body,
-) -> Response {
+) -> Result<(StatusCode, Json<RestoreResponse>), Response> {
     // A handler is cancelled when its client disconnects, but a task is not.
-    let task = tokio::spawn(create_and_restore(app, principal, name, params, body));
-    task.await.unwrap_or_else(unavailable)
+    let task = tokio::spawn(async move {
+        let mut upload = Upload::new(body);
+        let (request, files) = read_request(params, &mut upload).await?;
+        let imported = create(&app, &principal, (&name, &request), files, &mut upload).await;
+        if upload.has_begun() {
+            upload.drain().await;
+        }
+        imported
+    });
+    Ok((StatusCode::CREATED, Json(task.await.map_err(unavailable)??)))
 }
 
-async fn create_and_restore(
-    app: App,
-    principal: Principal,
-    name: String,
-    ImportParams { settings }: ImportParams,
-    body: Body,
-) -> Response {
-    let create = match serde_json::from_str(settings.as_deref().unwrap_or("{}")) {
-        Ok(settings) => CreateRequest { settings, ..CreateRequest::default() },
-        Err(error) => return ApiError::invalid(format!("settings: {error}")).into(),
+async fn read_request(
+    ImportParams { settings, request_bytes }: ImportParams,
+    upload: &mut Upload,
+) -> Result<(CreateRequest, Files), Response> {
+    let invalid = |error| ApiError::invalid(format!("settings: {error}"));
+    let Some(bytes) = request_bytes else {
+        let settings =
+            serde_json::from_str(settings.as_deref().unwrap_or("{}")).map_err(invalid)?;
+        let request = CreateRequest { settings, ..CreateRequest::default() };
+        return Ok((request, vec![(MAIN.to_owned(), None)]));
     };
-    let warnings = match databases::create_database(&app, &principal, &name, create).await {
-        Ok(change) => change.warnings,
-        Err(response) => return response,
-    };
-    let id = || Some(app.handle.configuration()?.databases.get(&name)?.id);
-    let created = id();
-    let params = RestoreParams::default();
-    let response =
-        restore::restore_with_warnings(app.clone(), name.clone(), params, body, warnings).await;
-    // After a timeout, the restore may have taken effect and clients may have written since.
-    let status = response.status();
-    if status.is_success() {
-        return (StatusCode::CREATED, response).into_response();
+    if settings.is_some() || bytes > DATABASE_BODY_BYTES_MAX as u64 {
+        let problem =
+            format!("request_bytes excludes settings, and is at most {DATABASE_BODY_BYTES_MAX}");
+        return Err(ApiError::invalid(problem).into());
     }
-    if status == StatusCode::GATEWAY_TIMEOUT || id() != created {
-        return response;
+    let ImportRequest { settings, like, files } =
+        serde_json::from_slice(&upload.read(bytes).await?).map_err(invalid)?;
+    let files = files.into_iter().map(|(shard, bytes)| (shard, Some(bytes)));
+    Ok((CreateRequest { settings, like, dry_run: false }, files.collect()))
+}
+
+async fn create(
+    app: &App,
+    principal: &Principal,
+    (name, request): (&str, &CreateRequest),
+    files: Files,
+    upload: &mut Upload,
+) -> Result<RestoreResponse, Response> {
+    let (config, id, rules) = databases::prepare_creation(app, principal, name, request)?;
+    let creation =
+        ConfigCommand::CreateDatabase { name: name.to_owned(), id, rules: rules.clone() };
+    let warnings = preview::warnings(&config, &creation);
+    let loaded = load(app, (name, id, rules), files, upload).await;
+    // An error means that the node has stopped, which ends the load too.
+    let _ = app.handle.command(Command::EndLoad { id }).await;
+    // The node would drop the database by itself, but the client may try again at once.
+    if loaded.is_err() && app.handle.configuration().is_some_and(|it| it.loads.contains(name)) {
+        let _ =
+            barrier::submit(app, ConfigCommand::AbandonLoad { name: name.to_owned(), id }).await;
     }
-    match databases::drop_database(&app, &principal, name.clone()).await {
-        Ok(_) => response,
-        _ => {
-            warn!(database = name, "cannot drop the database of a failed import");
-            unavailable(format!(
-                "the import failed, and the empty database could not be dropped; run `quorate db \
-                 drop {name}`"
-            ))
+    Ok(RestoreResponse { warnings, ..loaded? })
+}
+
+/// The response describes the main shard, and has the size of all files.
+async fn load(
+    app: &App,
+    (name, id, rules): (&str, DatabaseId, Box<DatabaseRules>),
+    files: Files,
+    upload: &mut Upload,
+) -> Result<RestoreResponse, Response> {
+    let scope = BarrierScope::Database(name.to_owned());
+    barrier::commit(app, Command::BeginLoad { name: name.to_owned(), id, rules }, scope).await?;
+    // The client must not have to wait between two files.
+    let mut received = Vec::new();
+    for (shard, bytes) in files {
+        let file = snapshot_result(app.handle.upload(name, &shard).await)?;
+        // The file belongs to a log, so this rules out a restore into a successor of the database.
+        check_exists(app, name, id)?;
+        received.push((shard, upload.receive(file, bytes, quota_of(app, name)).await?));
+    }
+    upload.check_end().await?;
+    let (mut lsn, mut bytes) = (0, 0);
+    for (shard, file) in received {
+        check_exists(app, name, id)?;
+        let restored =
+            restore::replace_content(app, (name.to_owned(), shard), file, restore::TIMEOUT).await?;
+        bytes += restored.bytes;
+        if restored.shard == MAIN {
+            lsn = restored.lsn;
         }
+    }
+    let finish = Command::Change(ConfigCommand::FinishLoad { name: name.to_owned(), id });
+    let pending = barrier::commit(app, finish, BarrierScope::Configuration).await?.pending;
+    let (shard, warnings) = (MAIN.to_owned(), Vec::new());
+    Ok(RestoreResponse { shard, lsn, bytes, recovered_from: None, pending, warnings })
+}
+
+fn check_exists(app: &App, name: &str, id: DatabaseId) -> Result<(), ApiError> {
+    match app.handle.configuration().and_then(|config| Some(config.databases.get(name)?.id)) {
+        Some(current) if current == id => Ok(()),
+        _ => Err(Rejection::LoadAbandoned { name: name.to_owned() }.into()),
     }
 }

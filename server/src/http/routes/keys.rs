@@ -6,18 +6,18 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::configuration::{HostCommand, HostState, SigningChange};
+use quorate_core::configuration::{HostCommand, HostState, Revocation, SigningChange};
 use serde_json::json;
 
 use super::barrier::{self, Changed};
 use super::databases::{not_found, not_in_cluster};
 use crate::api::admin::Change;
 use crate::api::users::{KeyRequest, KeyView};
-use crate::auth::{Principal, format_public_key, parse_public_key, unix_time};
+use crate::auth::{ISSUED_AHEAD_MAX, Principal, format_public_key, parse_public_key, unix_time};
 use crate::http::body::{Empty, JsonBody, NoBody};
 use crate::http::{ApiError, App};
 
-/// How often a revocation checks whether the next second has begun.
+/// How often a revocation checks whether its time has passed.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn list(State(app): State<App>) -> Result<Json<Vec<KeyView>>, Response> {
@@ -62,17 +62,54 @@ pub(crate) async fn revoke_tokens(
     config.databases.get(&name).ok_or_else(|| not_found(&name))?;
     let detail = json!({ "change": "revoke", "database": name });
     app.auth.audit.action(&principal, "key change requested", detail);
-    revoke(&app, name).await
+    let now = unix_time();
+    let response = revoke(&app, &name, now).await;
+    outwait(now).await;
+    response
 }
 
-/// Revokes the signed tokens that have been issued for `database` so far.
-pub(super) async fn revoke(app: &App, database: String) -> Changed {
-    let issued_by = unix_time();
-    let command = HostCommand::Signing(SigningChange::Revoke { database, issued_by }).into();
-    let response = barrier::submit(app, command).await;
-    // Tokens state whole seconds. One that is issued after the response must be valid.
-    while unix_time() == issued_by {
+pub(crate) async fn inherit(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(database): Path<String>,
+    _: Query<Empty>,
+    JsonBody(revocation): JsonBody<Revocation>,
+) -> Changed {
+    let detail = json!({ "change": "inherit revocations", "database": database });
+    app.auth.audit.action(&principal, "key change requested", detail);
+    let change = SigningChange::Inherit { database, revocation };
+    barrier::submit(&app, HostCommand::Signing(change).into()).await
+}
+
+/// Carries out `change`, and revokes the signed tokens for `database` that were issued before or
+/// during it.
+pub(super) async fn revoke_around(
+    app: &App,
+    database: &str,
+    change: impl Future<Output = Changed>,
+) -> Changed {
+    let began = unix_time();
+    revoke(app, database, began).await?;
+    let (response, ended) = (change.await?, unix_time());
+    let is_covered = ended <= began || revoke(app, database, ended).await.is_ok();
+    outwait(ended.max(began)).await;
+    let warning = format!(
+        "signed tokens that were issued during this command may be valid; if you create {database} \
+         again, run `quorate db revoke-tokens {database}`"
+    );
+    Ok(response.with_warnings((!is_covered).then_some(warning)))
+}
+
+/// Revokes every signed token for `database` that is accepted at the time `now`.
+async fn revoke(app: &App, database: &str, now: u64) -> Changed {
+    let (database, issued_by) = (database.to_owned(), now + ISSUED_AHEAD_MAX);
+    barrier::submit(app, HostCommand::Signing(SigningChange::Revoke { database, issued_by }).into())
+        .await
+}
+
+/// Waits until a new token is not covered by a revocation that was made at `revoked`.
+async fn outwait(revoked: u64) {
+    while (revoked..=revoked + ISSUED_AHEAD_MAX).contains(&unix_time()) {
         tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
     }
-    response
 }

@@ -47,7 +47,9 @@ pub(crate) fn moves(config: &Configuration, command: &ConfigCommand) -> PlannedC
 }
 
 pub(super) async fn plan(app: &App, config: &Configuration, command: &ConfigCommand) -> ChangePlan {
-    ChangePlan { moves: moves(config, command), lost: lost(app, config, command).await }
+    let (moves, consequences) =
+        (moves(config, command), super::hazards::of_settings(config, command));
+    ChangePlan { moves, lost: lost(app, config, command).await, consequences }
 }
 
 /// The warning that `command` leaves a shard with a write quorum that only further servers can meet.

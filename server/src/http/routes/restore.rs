@@ -1,36 +1,34 @@
 //! `POST /db/{db}/restore`: replaces a shard's contents with the uploaded SQLite database.
 
-use std::fmt::Display;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use futures_util::StreamExt as _;
+use axum::response::Response;
 use quorate_core::configuration::MAIN;
-use quorate_core::engine::Fault;
 use quorate_core::node::StuckShard;
 use quorate_core::sql::{Consistency, Reply, RequestError, Value};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandReply, ConfigVersion};
 use quorate_io::snapshot::UploadFile;
-use quorate_io::sqlite::AdoptError;
 use serde::Deserialize;
 use tracing::{info, warn};
 
 use super::copies::snapshot_result;
+use super::databases::not_in_cluster;
 use super::sql::{command_error_response, shard_error_response};
+use super::upload::{Upload, quota_of, rejected};
 use super::{barrier, recover};
+use crate::api::confirmation::Hazard;
 use crate::api::maintenance::RestoreResponse;
-use crate::http::{App, error_response};
+use crate::http::confirmed::Confirmed;
+use crate::http::{ApiError, App};
 
 /// Default and maximum timeout, counted from the end of the upload.
-const TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(3600);
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
-/// The upload is written to disk in chunks of this many bytes.
-const CHUNK_BYTES: usize = 1 << 20;
 /// How long a restore waits for the shard's foreign key setting before it assumes the default.
 const SETTING_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,49 +46,52 @@ pub(crate) async fn restore(
     State(app): State<App>,
     Path(database): Path<String>,
     Query(params): Query<RestoreParams>,
+    confirmed: Confirmed,
     body: Body,
-) -> Response {
-    restore_with_warnings(app, database, params, body, Vec::new()).await
-}
-
-/// Like [`restore`], and includes `warnings` in a successful response.
-pub(super) async fn restore_with_warnings(
-    app: App,
-    database: String,
-    params: RestoreParams,
-    body: Body,
-    warnings: Vec<String>,
-) -> Response {
+) -> Result<Json<RestoreResponse>, Response> {
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
     let awaited = recover::awaited(&app, &database, &shard);
     if params.only_if_awaited && awaited.is_none() {
-        return rejected(StatusCode::CONFLICT, "the shard is not waiting for a file");
+        return Err(rejected(StatusCode::CONFLICT, "the shard is not waiting for a file"));
     }
-    let file = match snapshot_result(app.handle.upload(&database, &shard).await) {
-        Ok(file) => file,
-        Err(error) => return error.into(),
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    config.loads.check_loaded(&database).map_err(ApiError::from)?;
+    let mut file = snapshot_result(app.handle.upload(&database, &shard).await)?;
+    // A shard that awaits a file has nothing to lose, and gets back what it has held.
+    let mut quota = None;
+    if awaited.is_none() {
+        let effect = format!("this replaces all contents of {database}/{shard}");
+        confirmed.require(Hazard::DropsData, effect)?;
+        file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
+        quota = quota_of(&app, &database);
+    }
+    let mut upload = Upload::new(body);
+    let received = upload.receive(file, None, quota).await;
+    upload.drain().await;
+    let file = received?;
+    let timeout = params.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
+    let Some(recovery) = awaited else {
+        return replace_content(&app, (database, shard), file, timeout).await.map(Json);
     };
-    let file = file.with_foreign_keys(
-        awaited.is_some() || enforces_foreign_keys(&app, &database, &shard).await,
-    );
-    let file = match receive_upload(file, body).await {
-        Ok(file) => file,
-        Err(refusal) => return refusal,
-    };
+    let bytes = file.bytes();
+    info!(database, shard, bytes, "restore started");
+    let start = recover::start_from_upload(&app, recovery, file.number());
+    let pending = tokio::time::timeout(timeout, start)
+        .await
+        .map_err(|_| shard_error_response(&app, &RequestError::OutcomeUnknown))??;
+    let warnings = Vec::new();
+    Ok(Json(RestoreResponse { shard, lsn: 1, bytes, recovered_from: None, pending, warnings }))
+}
+
+/// Replaces the content of a shard with a validated upload, and waits until that is usable.
+pub(super) async fn replace_content(
+    app: &App,
+    (database, shard): (String, String),
+    file: UploadFile,
+    timeout: Duration,
+) -> Result<RestoreResponse, Response> {
     let (bytes, number) = (file.bytes(), file.number());
     info!(database, shard, bytes, "restore started");
-    let timeout = params.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
-    if let Some(recovery) = awaited {
-        let start = recover::start_from_upload(&app, recovery, number);
-        let pending = match tokio::time::timeout(timeout, start).await {
-            Ok(Ok(pending)) => pending,
-            Ok(Err(refusal)) => return refusal,
-            Err(_) => return shard_error_response(&app, &RequestError::OutcomeUnknown),
-        };
-        let response =
-            RestoreResponse { shard, lsn: 1, bytes, recovered_from: None, pending, warnings };
-        return Json(response).into_response();
-    }
     let command = Command::Restore {
         database: database.clone(),
         shard: Some(shard.clone()),
@@ -113,15 +114,14 @@ pub(super) async fn restore_with_warnings(
             let version =
                 app.handle.configuration().map_or(ConfigVersion::ZERO, |config| config.version);
             let scope = BarrierScope::Entry { log, index: at.index };
-            let pending = barrier::wait(&app, version, scope).await;
-            Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending, warnings })
-                .into_response()
+            let pending = barrier::wait(app, version, scope).await;
+            Ok(RestoreResponse { shard, lsn, bytes, recovered_from, pending, warnings: Vec::new() })
         }
         Ok(CommandReply::Failed(error)) => {
             warn!(database, shard, %error, "restore failed or its outcome is unknown");
-            command_error_response(&app, &error)
+            Err(command_error_response(app, &error))
         }
-        _ => shard_error_response(&app, &RequestError::OutcomeUnknown),
+        _ => Err(shard_error_response(app, &RequestError::OutcomeUnknown)),
     }
 }
 
@@ -135,55 +135,4 @@ async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
         return true;
     };
     rows.first().is_none_or(|result| result.rows != [[Value::Integer(0)]])
-}
-
-/// Writes the body to `file` and validates it. If the disk is full, the rest of the body is still
-/// read, so that the client receives the error.
-async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
-    let mut parts = body.into_data_stream();
-    let (mut buffered, mut write_fault): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
-    let mut length = 0;
-    loop {
-        let incomplete =
-            |error| rejected(StatusCode::BAD_REQUEST, format!("incomplete upload: {error}"));
-        let part = parts.next().await.transpose().map_err(incomplete)?;
-        let at_end = part.is_none();
-        if let Some(part) = part
-            && write_fault.is_none()
-        {
-            length += part.len();
-            buffered.push(part);
-        }
-        if length >= CHUNK_BYTES || at_end {
-            length = 0;
-            let chunk = std::mem::take(&mut buffered);
-            let write = move || (chunk.iter().try_for_each(|part| file.write(part)), file);
-            let (written, returned) = run_blocking(write).await?;
-            (file, write_fault) = (returned, write_fault.or(written.err()));
-        }
-        if at_end {
-            break;
-        }
-    }
-    if let Some(fault) = write_fault {
-        let reason = format!("cannot store the upload: {fault}");
-        return Err(rejected(StatusCode::INSUFFICIENT_STORAGE, reason));
-    }
-    let (checked, file) = run_blocking(move || (file.check(), file)).await?;
-    checked.map(|()| file).map_err(|error| match error {
-        AdoptError::Failed(_) => rejected(StatusCode::INSUFFICIENT_STORAGE, error),
-        _ => rejected(StatusCode::UNPROCESSABLE_ENTITY, error),
-    })
-}
-
-/// Runs disk I/O on a blocking thread.
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Response> {
-    let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(|error| rejected(StatusCode::INTERNAL_SERVER_ERROR, error))
-}
-
-fn rejected(code: StatusCode, reason: impl Display) -> Response {
-    error_response(code, &format!("restore failed and nothing was changed: {reason}"))
 }

@@ -15,11 +15,14 @@ use serde_json::{Value, json};
 
 use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
+use super::hazards;
 use super::status::{STATS_TIMEOUT, collect};
 use crate::api::admin::{DrainRequest, RegistrationRequest, RoleRequest};
+use crate::api::confirmation::Hazard;
 use crate::auth::{Principal, unix_time};
 use crate::http::App;
 use crate::http::body::{JsonBody, NoBody};
+use crate::http::confirmed::Confirmed;
 
 pub(crate) async fn list(State(app): State<App>) -> Result<Json<Value>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
@@ -50,13 +53,14 @@ pub(crate) async fn remove(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
     Path(server): Path<String>,
+    confirmed: Confirmed,
     _: NoBody,
 ) -> Changed {
     audit(&app, &principal, &server, json!("remove"));
-    let loss = quorum_loss(&app, &server).await;
-    Ok(commit(&app, Command::RemoveServer { server })
-        .await?
-        .with_warnings(loss.as_ref().map(ToString::to_string)))
+    let loss = confirmed_quorum_loss(&app, &server, &confirmed).await?;
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    confirmed.require_all(&hazards::of_removal(&config, &server))?;
+    Ok(commit(&app, Command::RemoveServer { server }).await?.with_warnings(loss))
 }
 
 pub(crate) async fn drain(
@@ -84,15 +88,16 @@ pub(crate) async fn set_role(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
     Path(server): Path<String>,
+    confirmed: Confirmed,
     JsonBody(request): JsonBody<RoleRequest>,
 ) -> Changed {
     audit(&app, &principal, &server, json!(request));
     let role = request.role;
-    let loss = quorum_loss(&app, &server).await;
-    let loss = if role == Role::Replica { loss } else { None };
-    Ok(commit(&app, Command::SetRole { server, role })
-        .await?
-        .with_warnings(loss.as_ref().map(ToString::to_string)))
+    let loss = match role {
+        Role::Replica => confirmed_quorum_loss(&app, &server, &confirmed).await?,
+        Role::Master => None,
+    };
+    Ok(commit(&app, Command::SetRole { server, role }).await?.with_warnings(loss))
 }
 
 pub(crate) async fn set_registration(
@@ -117,4 +122,15 @@ async fn commit(app: &App, command: Command) -> Changed {
 /// The quorums that end without the vote of `server`.
 async fn quorum_loss(app: &App, server: &str) -> Option<QuorumLoss> {
     app.handle.quorum_loss(Departure::Removal(server.to_owned())).await.ok()?
+}
+
+/// Describes the quorums that end without the vote of `server`, or refuses to end them unasked.
+async fn confirmed_quorum_loss(
+    app: &App,
+    server: &str,
+    confirmed: &Confirmed,
+) -> Result<Option<String>, Response> {
+    let loss = quorum_loss(app, server).await.map(|loss| loss.to_string());
+    loss.iter().try_for_each(|loss| confirmed.require(Hazard::EndsQuorum, loss))?;
+    Ok(loss)
 }

@@ -129,7 +129,7 @@ fn first_read_of_a_recreated_database_succeeds_at_the_proxy() {
     let query = ("POST", "/db/demo/query", r#"{"sql": "SELECT 1"}"#);
     for read in [query, ("GET", "/db/demo/changes", "")] {
         send(query).assert(200, &[]);
-        nodes[0].run_ok(&["db", "drop", "demo"]);
+        nodes[0].run_ok(&["db", "drop", "demo", "--yes"]);
         nodes[0].run_ok(&["db", "create", "demo", "--change-feed", "on"]);
         nodes[0].run_ok(&["sql", "demo", "CREATE TABLE t (a)"]);
         send(read).assert(200, &[]);
@@ -212,7 +212,7 @@ fn lsn_orders_the_events_of_a_row_across_snapshots_and_resets() {
         &[&["restore", "demo", &backup, "--yes"]],
         &[&["db", "config", "demo", "--change-feed-tables", "t", "--yes"]],
         &[
-            &["db", "drop", "demo"],
+            &["db", "drop", "demo", "--yes"],
             &["db", "create", "demo", "--from", &backup, "--change-feed", "on"],
         ],
     ];

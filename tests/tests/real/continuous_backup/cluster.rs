@@ -167,13 +167,13 @@ fn restore_to_a_time_keeps_later_revocations_and_continues_after_a_failure() {
         await_current(&old[0]);
         old[0].run_ok(&["sql", name, "CREATE TABLE notes AS SELECT 'a note' AS text"]);
     }
-    old[0].run_ok(&["db", "drop", "dropped_before"]);
+    old[0].run_ok(&["db", "drop", "dropped_before", "--yes"]);
     insert_all(&old[0], 0..5);
     await_current(&old[0]);
     await_manifest(&store, &["--data", &data], &["databases:  4"]);
     let (_, time) = now();
     insert_all(&old[0], 5..10);
-    old[0].run_ok(&["db", "drop", "dropped_after"]);
+    old[0].run_ok(&["db", "drop", "dropped_after", "--yes"]);
     old[0].run_ok(&["db", "create", "created_after"]);
     old[0].run_ok(&["user", "token", "drop", "root", "leaked"]);
     await_current(&old[0]);
@@ -193,7 +193,6 @@ fn restore_to_a_time_keeps_later_revocations_and_continues_after_a_failure() {
     assert!(insert(&new[0], 99).expect("a response").1.to_string().contains("accepts no writes"));
     store.run(&restore[..4]).assert(1, &["another time"]);
 
-    new[0].run_ok(&["db", "drop", "broken"]);
     new[0].run_ok(&["db", "create", "broken", "--max-size", "7"]);
     fs::write(&snapshots[0].0, &snapshots[0].1).expect("repaired");
     // A shard that has been restored is not read again.
@@ -326,7 +325,7 @@ fn only_the_cluster_that_dropped_a_database_prunes_its_backup() {
     let (other, own) = (start("other"), start("own"));
     let cluster = other.get("/status").expect("a status").1["cluster"].take();
     destroy(vec![other]);
-    own.run_ok(&["db", "drop", "demo"]);
+    own.run_ok(&["db", "drop", "demo", "--yes"]);
     let remaining = eventually("the backup is pruned", DEADLINE, || {
         <[Value; 1]>::try_from(store.timelines()).map_err(|all| format!("{all:?}"))
     });
@@ -341,7 +340,7 @@ fn after_a_rebuild_restore_chooses_the_timeline_with_the_latest_data() {
     old[0].run_ok(&["db", "create", "gone"]);
     old[0].run_ok(&["sql", "gone", "CREATE TABLE notes AS SELECT 'a note'"]);
     await_current(&old[0]);
-    old[0].run_ok(&["db", "drop", "gone"]);
+    old[0].run_ok(&["db", "drop", "gone", "--yes"]);
     eventually("the drop is listed", DEADLINE, || {
         old[0].run(&["backups", "list", "gone"]).check(0, &["dropped"])
     });

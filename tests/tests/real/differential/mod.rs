@@ -263,7 +263,7 @@ fn generated_scripts_match_plain_sqlite() {
             eprintln!("-- seed {seed}\n{difference}\n");
             failed.push(seed);
         }
-        nodes[0].run_ok(&["db", "drop", &format!("seed{seed}")]);
+        nodes[0].run_ok(&["db", "drop", &format!("seed{seed}"), "--yes"]);
     }
     assert!(failed.is_empty(), "seeds {failed:?} differ from SQLite");
 }

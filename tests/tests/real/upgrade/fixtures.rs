@@ -95,7 +95,9 @@ fn unpack(version: ClusterVersion) -> (Lab, Expected) {
 /// Makes a node write all kinds of files, and returns its [`layout`].
 pub(super) fn exercise(lab: &Lab, node: &Node) -> BTreeSet<String> {
     await_current(node);
-    node.run_ok(&["db", "create", "again", "--from", &lab.path_string("demo.sqlite")]);
+    // `db create --from` needs an upgrade to be finalized.
+    node.run_ok(&["db", "create", "again"]);
+    node.run_ok(&["restore", "again", &lab.path_string("demo.sqlite"), "--yes"]);
     for database in ["demo", "again"] {
         node.run_ok(&["sql", database, "UPDATE t SET x = x + 1"]);
         node.run_ok(&["verify", database]);
