@@ -213,6 +213,9 @@ impl Inspector<'_> {
             has_healthy_server: config.is_some_and(|it| it.servers.keys().any(is_healthy)),
         };
         decide(&facts, traffic, database)?;
+        if let Some((missing, expected)) = self.own_expected_servers() {
+            return Err(NotReady::Expecting { expected, missing });
+        }
         match self.expected_voters_missing() {
             0 => Ok(()),
             missing => Err(NotReady::AwaitingVoters(missing)),

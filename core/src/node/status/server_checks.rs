@@ -212,8 +212,18 @@ impl Inspector<'_> {
         let servers = config.servers.values();
         let masters =
             servers.filter(|it| it.role == Role::Master && it.status == ServerStatus::Online);
-        let expected = masters.take(config.defaults.expect as usize).count();
+        let own = self.options.defaults.expect;
+        let expected = masters.take(config.defaults.expect.max(own) as usize).count();
         expected.saturating_sub(raft.membership().incoming.voters.len())
+    }
+
+    /// Like [`Self::expected_servers`], for a node whose own `--expect` is higher than that of the new
+    /// cluster that it has joined. Test: `joiner_is_not_ready_before_its_own_expect_is_met`.
+    pub(super) fn own_expected_servers(&self) -> Option<(u32, u32)> {
+        let (config, own) = (self.cluster_config?, self.options.defaults.expect);
+        let present = u32::try_from(config.servers.len()).unwrap_or(u32::MAX);
+        let is_new = config.last_log == LogId::CONFIGURATION;
+        (is_new && own > config.defaults.expect.max(present)).then(|| (own - present, own))
     }
 
     /// Until `--expect` is met: the number of servers that are missing, and the number expected.

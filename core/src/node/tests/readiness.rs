@@ -14,6 +14,20 @@ fn three_nodes(settings: &Settings) -> World {
 }
 
 #[test]
+fn joiner_is_not_ready_before_its_own_expect_is_met() {
+    let mut world = World::new();
+    for (number, expect) in [0, 3, 3].into_iter().enumerate() {
+        world.add(&format!("n{number}"), Defaults { expect, ..Defaults::default() });
+    }
+    start_members(&mut world, &[0], &[0]);
+    start_members(&mut world, &[1], &[0, 1]);
+    let waiting = Err(NotReady::Expecting { expected: 3, missing: 1 });
+    world.wait(SECOND * 5, |world| world.node(1).readiness(ReadyFor::Write, None) == waiting);
+    world.start(2);
+    world.wait(SECOND * 10, |world| is_ready(world, 1));
+}
+
+#[test]
 fn new_cluster_is_not_ready_before_the_expected_masters_vote() {
     let mut world = World::new();
     for number in 0..3 {

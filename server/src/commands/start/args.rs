@@ -56,8 +56,8 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_JOIN", value_name = "HOST[:PORT],...", value_delimiter = ',')]
     #[arg(help_heading = "Cluster")]
     pub(super) join: Vec<String>,
-    /// Refuse to create the first database until N servers have been members at the same time. Only
-    /// the bootstrapping node's value counts, so pass it to all initial nodes [default: a
+    /// Refuse to create the first database until N servers have been members at the same time. On
+    /// a node that joins, it delays only readiness, so pass it to all initial nodes [default: a
     /// majority of the servers that --join, --discover or --config lists; with multicast, 1]
     #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
     #[arg(help_heading = "Cluster")]
