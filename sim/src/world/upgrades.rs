@@ -4,7 +4,7 @@
 //! recorded schemas stand for what the previous one can read.
 
 use quorate_core::configuration::{
-    AllowedOrigins, ConfigCommand, Configuration, HostCommand, HostValue,
+    ConfigCommand, Configuration, HostCommand, Revocation, SigningChange,
 };
 use quorate_core::{ClusterVersion, Command, Output, Release, Versions};
 
@@ -17,9 +17,9 @@ const NEW: ClusterVersion = Versions::SUPPORTED.newest;
 
 /// A command that needs the newest cluster version.
 pub(super) fn new_feature(turn: usize) -> ConfigCommand {
-    let origins = AllowedOrigins([format!("https://h{turn}.example")].into());
-    let host_command = HostValue::new(&HostCommand::SetAllowedOrigins(origins));
-    ConfigCommand::Host { host_command, needs: NEW, is_repeatable: true }
+    let revocation = Revocation { issued_by: Some(turn as u64), ..Revocation::default() };
+    HostCommand::Signing(SigningChange::Inherit { database: "elsewhere".to_owned(), revocation })
+        .into()
 }
 
 impl World {

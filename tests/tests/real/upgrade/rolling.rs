@@ -119,6 +119,16 @@ fn fetch_and_own(node: &Node, load: &Load) {
     assert!(status.contains("UPGRADE") && !status.contains("CONFLICT"), "{status}");
 }
 
+/// Whether a grant outlasts the drop of its database, as it does until the finalization. A server that
+/// applied the new rule early would derive another configuration than its peers.
+fn grant_outlasts_drop(node: &Node, user: &str) -> bool {
+    let database = &format!("of_{user}");
+    node.run_ok(&["db", "create", database]);
+    node.run_ok(&["user", "add", user, "--role", "reader", "--db", database]);
+    node.run_ok(&["db", "drop", database, "--yes"]);
+    node.run_ok(&["user", "list"]).contains(database)
+}
+
 /// Restores the backup in `store` with `binary`, and returns the ids or the error.
 fn restore(lab: &Lab, binary: &Path, store: &str) -> Result<BTreeSet<i64>, String> {
     let [store, file] = [store, "restored.sqlite"].map(|name| lab.path_string(name));
@@ -164,13 +174,21 @@ fn upgrade_rollback_and_finalization_fail_no_request() {
     nodes.iter().for_each(Node::thaw);
 
     let finalize = ["upgrade", "finalize", "--yes"];
+    let export = lab.path_string("export.sqlite");
+    nodes[0].run_ok(&["backup", "demo", &export]);
+    // An import needs commands that the previous release cannot decode.
+    let import = ["db", "create", "imported", "--from", &export];
     let operate = || {
         install(nodes, 0, new, load);
+        nodes[0].run(&import).assert(1, &["`quorate upgrade finalize`"]);
+        assert!(grant_outlasts_drop(&nodes[0], "early"));
         fetch_and_own(&nodes[0], load);
         nodes[0].run(&finalize).assert(1, &["not supported by n2, n3"]);
         install(nodes, 1, new, load);
         fetch_and_own(&nodes[2], load);
         install(nodes, 2, new, load);
+        nodes[0].run(&import).assert(1, &["`quorate upgrade finalize`"]);
+        assert!(grant_outlasts_drop(&nodes[0], "late"));
         nodes[0].run_ok(&["origins", "set", "https://app.example"]);
         nodes[0].run_ok(&["user", "add", "meanwhile", "--role", "reader"]);
 
@@ -182,6 +200,8 @@ fn upgrade_rollback_and_finalization_fail_no_request() {
 
         (0..3).for_each(|index| install(nodes, index, new, load));
         println!("{}{}", nodes[1].run_ok(&["upgrade", "status"]), nodes[1].run_ok(&finalize));
+        nodes[1].run_ok(&import);
+        assert!(!grant_outlasts_drop(&nodes[1], "finalized"));
         assert_eq!(nodes[0].stop(), 0);
         nodes[0].binary.clone_from(old);
         assert_refused(&mut nodes[0], "run a newer release");
