@@ -581,6 +581,13 @@ fn host_that_lists_only_itself_takes_its_database_nowhere_unasked() {
     let mut plan = Plan { script, ..Plan::fault_free(1, 4, 15_000).with_database() };
     list_hosts(&mut plan);
     plan.hosts[3].seeds = vec![quorate_sim::address(3)];
+    // No names conflict, so nothing else keeps it from importing its database.
+    plan.script.push(at(4_000, DatabaseRequest::Create(DatabaseRules::default()).sent_to(0, 0)));
+    let mut schedule = quorate_sim::plan::schedule(&plan);
+    schedule.retain(|it| {
+        !matches!(it.action, Action::Request { host: 3, order: OperatorRequest::Database(0, _) })
+    });
+    plan.schedule = Some(schedule);
     let (report, _) = run_plan(plan, Options::default());
     assert!(report.is_clean() && report.is_healthy, "{:?}", report.violation);
     assert!(report.marks["split-seen"] > 0);

@@ -37,9 +37,7 @@ impl World {
             Some(dissolved) if is_holder => dissolved.into,
             _ => return Ok(()),
         };
-        let (plan, own) = (&self.hosts[host].plan, address(host));
-        let has_sought = plan.multicast
-            || plan.seeds.iter().chain(&self.hosts[host].merge_targets).any(|seed| *seed != own);
+        let has_sought = self.looks_for_others(host);
         let is_requested = self.issued.iter().any(|it| it.command == Command::Merge { into });
         ensure(
             config.databases.is_empty() || has_sought || is_requested,
@@ -67,6 +65,12 @@ impl World {
             self.counts.add(reason.ok_or_else(|| violation("archived-without-cause"))?);
         }
         Ok(())
+    }
+
+    /// Whether the settings of `host` lead to any other host.
+    pub(super) fn looks_for_others(&self, host: usize) -> bool {
+        let (plan, targets) = (&self.hosts[host].plan, &self.hosts[host].merge_targets);
+        plan.multicast || plan.seeds.iter().chain(targets).any(|seed| *seed != address(host))
     }
 
     /// The rule that allowed `database` to be archived, as the counter for that rule.

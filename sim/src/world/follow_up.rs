@@ -142,9 +142,13 @@ impl World {
             return Some((main, prepare_removal(main, &members).unwrap_or(remove)));
         }
         for other in &configs {
-            // Only a single server brings its databases along by itself, and only under unused names.
-            let is_taken =
-                |name: &String| other.servers.len() > 1 || main.databases.contains_key(name);
+            // Only a single server brings its databases along by itself, only under unused names, and
+            // only if it looks for other servers.
+            let mut hosts = self.running().filter(|(_, it)| it.cluster() == Some(other.cluster));
+            let stays = hosts.any(|(host, _)| !self.looks_for_others(host));
+            let is_taken = |name: &String| {
+                stays || other.servers.len() > 1 || main.databases.contains_key(name)
+            };
             if other.databases.keys().any(is_taken) {
                 let merge = Command::Merge { into: main.cluster };
                 return Some((

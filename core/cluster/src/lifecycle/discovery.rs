@@ -153,16 +153,16 @@ impl Discovery {
             return is_other;
         }
         self.record_sighting(cx, &announce, address);
-        if let Some(cluster) = announce.cluster {
-            dialer.on_announced(cx, cluster);
-        }
+        // Two clusters that meet should both know at once that they have found each other.
+        let other = announce.cluster.filter(|it| Some(*it) != cx.identity.cluster);
+        let is_news = other.is_some_and(|cluster| dialer.on_announced(cx, cluster));
 
         // Members announce themselves less often than a new node waits before it bootstraps, so
         // they answer it at once. One multicast answer serves all seekers, so at most four are sent
         // per announcement interval, however many there are.
         let gap = cx.options.timings.announce_seeking / 4;
         let is_due = self.last_answer.is_none_or(|at| cx.now.since(at) >= gap);
-        if announce.seeking && !cx.is_seeking() && is_due {
+        if (announce.seeking || is_news) && !cx.is_seeking() && is_due {
             self.last_answer = Some(cx.now);
             send_announce(cx);
         }

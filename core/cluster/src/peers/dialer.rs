@@ -87,14 +87,15 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub(crate) fn on_announced(&mut self, cx: &View, cluster: ClusterId) {
+    /// Records an announcement of another `cluster`. Returns whether it is the first.
+    pub(crate) fn on_announced(&mut self, cx: &View, cluster: ClusterId) -> bool {
         // Those that still exist are announced again within a second.
         let is_full = self.announced.len() >= ANNOUNCED_MAX;
         if is_full && !self.was_announced(cluster) {
             let linked = BTreeSet::from_iter(cx.links.infos().filter_map(|info| info.cluster));
             self.announced.retain(|it| linked.contains(it));
         }
-        self.announced.insert(cluster);
+        self.announced.insert(cluster)
     }
 
     pub(crate) fn was_announced(&self, cluster: ClusterId) -> bool {

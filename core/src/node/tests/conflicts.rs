@@ -247,7 +247,6 @@ fn a_never_written_database_gives_way_on_either_side() {
         fill(&mut world, 0, "demo", 0..3);
         create_database(&mut world, written, "DEMO", 7, DatabaseRules::default());
         world.run(SECOND * 11);
-        set_join_target(&mut world, 0, written);
         world.restart(0);
         world.heal();
         await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
