@@ -32,12 +32,24 @@ fn run_check(conn: &Connection, pragma: &str) -> Result<(), Fault> {
     if report == b"ok" {
         return Ok(());
     }
-    let report = String::from_utf8_lossy(&report).replace('\n', " ");
+    let report = without_rowids(&String::from_utf8_lossy(&report));
     let path = fault_path(Path::new(conn.path().unwrap_or_default()));
     Err(match is_failed_read(&report) {
         true => Fault::Io(format!("{path} cannot be read for its integrity check: {report}")),
         false => Fault::Corrupt(format!("{path} fails its integrity check: {report}")),
     })
+}
+
+/// A report on one line, without the rowids that it names. They may be the values of an `INTEGER PRIMARY
+/// KEY`, and the log and the status show faults to users who may read no data.
+fn without_rowids(report: &str) -> String {
+    let mut follows_row = false;
+    let words = report.split([' ', '\n']).map(|word| {
+        let is_rowid = follows_row && word.parse::<i64>().is_ok();
+        follows_row = ["row", "rowid"].iter().any(|it| word.eq_ignore_ascii_case(it));
+        if is_rowid { "?" } else { word }
+    });
+    Vec::from_iter(words).join(" ")
 }
 
 /// Whether the first finding of an integrity check is only that a page could not be read.

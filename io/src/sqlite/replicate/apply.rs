@@ -336,22 +336,14 @@ impl Applier {
                 Segment::Delete { table, key, checksum } => {
                     let target = target(targets, table)?;
                     self.verify_row(target, &key, checksum)?;
-                    require_one_row(
-                        self.write_row(&target.delete, None, [], Some(&key))?,
-                        target,
-                        &key,
-                    )?;
+                    require_one_row(self.write_row(&target.delete, None, [], Some(&key))?, target)?;
                 }
                 Segment::Update { table, key, checksum, rowid, values } => {
                     let target = target(targets, table)?;
                     self.verify_row(target, &key, checksum)?;
                     let sql = target.update(rowid.is_some(), &values);
                     let values = values.iter().map(|(_, value)| *value);
-                    require_one_row(
-                        self.write_row(&sql, rowid, values, Some(&key))?,
-                        target,
-                        &key,
-                    )?;
+                    require_one_row(self.write_row(&sql, rowid, values, Some(&key))?, target)?;
                 }
                 Segment::Script(sql) => {
                     targets.clear();
@@ -440,7 +432,7 @@ impl Applier {
         let mut statement = self.conn.prepare_cached(&target.select)?;
         bind_key(&mut statement, 1, key)?;
         let mut rows = statement.raw_query();
-        let Some(row) = rows.next()? else { return Err(missing_row(target, key)) };
+        let Some(row) = rows.next()? else { return Err(missing_row(target)) };
         let first = usize::from(target.table.rowid.is_some());
         let mut bytes = Vec::with_capacity(64);
         for column in first..first + target.table.columns.len() {
@@ -449,9 +441,9 @@ impl Applier {
         if crc32c::crc32c(&bytes) == expected {
             return Ok(());
         }
-        let (name, key) = (&target.table.name, describe_key(key));
+        let name = &target.table.name;
         Err(ApplyError::Conflict(format!(
-            "the row of table {name} with {key} has different values than on the owner"
+            "the row of table {name} with the entry's key has different values than on the owner"
         )))
     }
 
@@ -542,24 +534,12 @@ fn bind_key(
     }
 }
 
-fn require_one_row(
-    changed: usize,
-    target: &TargetTable,
-    key: &RowKey<'_>,
-) -> Result<(), ApplyError> {
-    if changed == 1 { Ok(()) } else { Err(missing_row(target, key)) }
+fn require_one_row(changed: usize, target: &TargetTable) -> Result<(), ApplyError> {
+    if changed == 1 { Ok(()) } else { Err(missing_row(target)) }
 }
 
-fn missing_row(target: &TargetTable, key: &RowKey<'_>) -> ApplyError {
-    let (name, key) = (&target.table.name, describe_key(key));
-    ApplyError::Conflict(format!("table {name} has no row with {key}"))
-}
-
-/// Names a key in a fault. The status shows faults to users who may read no data, so the values of
-/// a primary key are left out.
-fn describe_key(key: &RowKey<'_>) -> String {
-    match key {
-        RowKey::Rowid(rowid) => format!("rowid {rowid}"),
-        RowKey::Columns(_) => "the entry's key".to_owned(),
-    }
+/// A fault never gives the key of a row, not even its rowid, which may be an `INTEGER PRIMARY KEY`. The
+/// log and the status show faults to users who may read no data.
+fn missing_row(target: &TargetTable) -> ApplyError {
+    ApplyError::Conflict(format!("table {} has no row with the entry's key", target.table.name))
 }

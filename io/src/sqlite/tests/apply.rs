@@ -25,9 +25,13 @@ fn diverge(tamper_sql: &str, statement: &str) -> (Copies, Fault) {
 #[test]
 fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
     for (tamper_sql, statement, expected) in [
-        ("UPDATE t SET v = 'x' WHERE id = 1", "UPDATE t SET v = 'c' WHERE id = 1", "rowid 1"),
+        (
+            "UPDATE t SET v = 'x' WHERE id = 1",
+            "UPDATE t SET v = 'c' WHERE id = 1",
+            "has different values",
+        ),
         ("UPDATE t SET v = 'x' WHERE id = 1", "DELETE FROM t WHERE id = 1", "different values"),
-        ("DELETE FROM t WHERE id = 2", "DELETE FROM t WHERE id = 2", "no row with rowid 2"),
+        ("DELETE FROM t WHERE id = 2", "DELETE FROM t WHERE id = 2", "table t has no row"),
         ("DELETE FROM t WHERE id = 2", "UPDATE t SET v = 'c' WHERE id = 2", "no row"),
         ("INSERT INTO t VALUES(3, 'x')", "INSERT INTO t VALUES(3, 'c')", "t.id"),
         ("INSERT INTO t VALUES(9, 'c')", "INSERT INTO t VALUES(3, 'c')", "t.v"),

@@ -411,7 +411,7 @@ fn index_that_contradicts_its_table_fails_a_scrub_and_a_donation() {
         bytes[at + 8] = b'9';
     });
     checksum::seal_file(&path).unwrap();
-    assert_corrupt(scrub(&path), "missing from index");
+    assert_corrupt(scrub(&path), "row ? missing from index");
     assert_corrupt(check_copy_pages(&path, || true), "missing from index");
 }
 

@@ -210,7 +210,7 @@ fn checksums_and_the_content_hash_cover_stored_values() {
             let entry = Effect { at: at(2), effects: executed.effects };
             let fault = copies.follower.apply(&[entry], &[]).unwrap_err();
             let Fault::Conflict { reason, .. } = &fault else { panic!("{fault}") };
-            assert!(reason.contains("rowid 2"), "{fault}");
+            assert!(reason.contains("with the entry's key"), "{fault}");
         }
     }
 }
