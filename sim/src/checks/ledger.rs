@@ -77,9 +77,10 @@ pub(crate) struct Ledger {
     pub announced: bool,
 }
 
-/// The static owner of each shard that has one.
+/// The static owner of each shard that has one. A database that is loading is left out, because it
+/// goes with its import, for example when the importing server is recorded as away.
 fn static_owners(config: &Configuration) -> BTreeMap<ShardName, String> {
-    let shards = config.shards();
+    let shards = config.shards().filter(|shard| !config.loads.contains(shard.database_name));
     shards
         .filter_map(|shard| shard.shard.owner.clone().map(|owner| (shard.into(), owner)))
         .collect()
