@@ -594,6 +594,29 @@ fn host_that_lists_only_itself_takes_its_database_nowhere_unasked() {
 }
 
 #[test]
+fn restarted_host_archives_its_database_only_if_the_cluster_has_all_of_it() {
+    let archives = |seed| {
+        let create = |host| DatabaseRequest::Create(DatabaseRules::default()).sent_to(host, 0);
+        let script = vec![
+            at(0, cut_off(2, 3, 12_000_000_000)),
+            at(3_000, create(0)),
+            at(3_000, create(2)),
+            at(11_900, Action::Crash { hosts: 1 << 2, power: false, down: 100_000_000 }),
+        ];
+        let mut plan = Plan { script, ..Plan::fault_free(seed, 3, 18_000).with_database() };
+        plan.merges.auto_archive = u32::MAX;
+        // In some runs the isolated host gets only the table, and in others rows of its own.
+        let clients = &mut plan.databases.as_mut().expect("a database").clients;
+        clients.retain(|client| client.workload == ClientWorkload::Appends);
+        clients[0].every_ms = 1_500;
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        report.counts["archived-at-startup"] > 0
+    };
+    assert!((0..40).any(archives) && !(0..40).all(archives));
+}
+
+#[test]
 fn second_host_of_one_name_does_not_replace_the_first_while_that_is_down() {
     let down = at(6_000, Action::Crash { hosts: 1 << 2, power: false, down: 15_000_000_000 });
     let mut plan = Plan { script: vec![down], ..Plan::fault_free(1, 4, 25_000).with_database() };

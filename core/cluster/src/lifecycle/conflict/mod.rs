@@ -169,7 +169,7 @@ impl Resolver {
             let local = self.summarize(cx, config, cluster);
             // Comparing content reads files, and only the rule for a starting server needs it.
             let is_starting = matches!(local.mode, MergeMode::Starting { .. });
-            let remote = self.summary(cluster).filter(|_| is_starting).cloned();
+            let remote = if is_starting { self.summary(cluster).cloned() } else { None };
             let (superseded, outlines) =
                 remote.map(|it| self.outlines.evaluate(cx, config, &it)).unwrap_or_default();
             self.compare(now, cluster, local, &superseded);
