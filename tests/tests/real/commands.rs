@@ -23,7 +23,7 @@ fn status_table_shows_every_server_and_its_attributes() {
         assert_eq!(line.contains("coordinator"), view.coordinator.as_ref() == Some(&server.id));
         assert_eq!(line.contains("tie-breaker"), server.tie_breaker);
     }
-    assert!(output.contains("quorum 2 of 3") && output.contains("PASSWORD"), "{output}");
+    assert!(output.contains("quorum 2 of 3") && !output.contains("PASSWORD"), "{output}");
     let (code, json) = nodes[1].run(&["status", "--json"]);
     assert_eq!(code, 0);
     assert!(json.contains("\"tie_breaker\": true"), "{json}");
@@ -141,8 +141,9 @@ fn sql_runs_queries_for_a_reader_and_without_a_quorum() {
 
     nodes[1].kill();
     nodes[2].kill();
-    nodes[0].sql("demo", count).assert(0, &["rows 0"]);
     nodes[0].run(&["sql", "demo", count, "--linearizable", "--timeout", "1"]).assert(4, &[]);
+    nodes[0].sql("demo", count).assert(4, &["no quorum"]);
+    nodes[0].run(&["sql", "demo", count, "--local"]).assert(0, &["rows 0"]);
 }
 
 #[test]

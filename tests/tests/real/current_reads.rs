@@ -38,10 +38,9 @@ fn cut_off_node_answers_no_default_read_through_any_interface() {
     let (_, response) =
         cut_off.post("/db/demo/v2/pipeline", &pipeline(&[SELECT])).expect("a response");
     assert_eq!(response["results"][0]["error"]["code"], "NO_QUORUM", "{response}");
-    for command in [["sql", "demo", SELECT], ["shell", "demo", ".dump"]] {
-        let (code, output) = cut_off.run(&command);
-        assert!(code != 0 && output.contains("quorum") && !output.contains("(100"), "{output}");
-    }
+    cut_off.sql("demo", SELECT).assert(4, &["no quorum"]);
+    let (code, dump, errors) = cut_off.run_with(&["shell", "demo"], &[], ".dump\n");
+    assert!(code != 0 && errors.contains("quorum") && !dump.contains("100"), "{dump}{errors}");
     assert_eq!(cut_off.get("/readyz?mode=read").expect("a response").0, 503);
 
     let local = json!({ "sql": SELECT, "consistency": "local" });

@@ -26,7 +26,7 @@ Examples:
   quorate sql demo \"CREATE INDEX by_name ON t (name)\"
 
 Several statements, in one argument or in many, run as one transaction. If all of them are
-queries, they run as a read, on the node's local copy unless the database's readQuorum is above 1.")]
+queries, they run as a read, which sees every acknowledged write or fails.")]
 pub(crate) struct Sql {
     /// DB or DB/SHARD [default shard: main]
     database: String,
@@ -40,9 +40,12 @@ pub(crate) struct Sql {
     /// Run as a read, and refuse statements that write
     #[arg(long)]
     query: bool,
-    /// Run as a read that sees every write acknowledged before it, by any node
+    /// Run as a read that a quorum confirms, so that it does not rely on the servers' clocks
     #[arg(long)]
     linearizable: bool,
+    /// Run as a read of the node's copy as it is. It needs no quorum, and may be stale
+    #[arg(long, conflicts_with_all = ["linearizable", "since"])]
+    local: bool,
     /// Run as a read of data at least as new as this consistency token ("token" in --json output)
     #[arg(long, value_name = "TOKEN", conflicts_with = "linearizable")]
     since: Option<String>,
@@ -82,10 +85,12 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     }
     if args.linearizable {
         body.consistency = Some(ConsistencyBody::Linearizable);
+    } else if args.local {
+        body.consistency = Some(ConsistencyBody::Local);
     }
     body.token = args.since.clone();
     let is_read = args.query
-        || args.linearizable
+        || body.consistency.is_some()
         || args.since.is_some()
         || statements.iter().all(|sql| is_query(sql));
     let endpoint = if is_read { "query" } else { "execute" };
