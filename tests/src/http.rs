@@ -126,7 +126,16 @@ impl Node {
 
     /// Runs one statement through `/query` and returns its rows.
     pub fn query(&self, database: &str, sql: &str) -> Result<Vec<Value>, String> {
-        let response = self.post_ok(&format!("/db/{database}/query"), &json!({ "sql": sql }))?;
+        self.rows(database, &json!({ "sql": sql }))
+    }
+
+    /// The same on the node's copy as it is, which needs no quorum.
+    pub fn local_query(&self, database: &str, sql: &str) -> Result<Vec<Value>, String> {
+        self.rows(database, &json!({ "sql": sql, "consistency": "local" }))
+    }
+
+    fn rows(&self, database: &str, body: &Value) -> Result<Vec<Value>, String> {
+        let response = self.post_ok(&format!("/db/{database}/query"), body)?;
         Ok(response["results"][0]["rows"].as_array().cloned().unwrap_or_default())
     }
 }

@@ -43,9 +43,7 @@ fn cut_off_node_answers_no_default_read_through_any_interface() {
     assert!(code != 0 && errors.contains("quorum") && !dump.contains("100"), "{dump}{errors}");
     assert_eq!(cut_off.get("/readyz?mode=read").expect("a response").0, 503);
 
-    let local = json!({ "sql": SELECT, "consistency": "local" });
-    let stale = cut_off.post_ok("/db/demo/query", &local).expect("a stale read on request");
-    assert_eq!(stale["results"][0]["rows"], json!([[100]]));
+    assert_eq!(cut_off.local_query("demo", SELECT), Ok(vec![json!([100])]));
 }
 
 #[test]

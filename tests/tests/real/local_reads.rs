@@ -221,6 +221,8 @@ fn machine_that_is_cut_off_gets_an_error_instead_of_old_data() {
         let (code, output) = read(options);
         assert!(code != 0 && output.contains("(14)"), "{output}");
     }
+    // By now a user gets no stale data there either.
+    lab.file("token", &nodes[0].admin_token());
     assert_eq!(read("&reading=local"), (0, "0\n".to_owned()));
 }
 

@@ -51,9 +51,8 @@ fn await_no_quorum(node: &Node, missing: &str) {
 /// Checks that `node` serves the first row only to a client that accepts stale data.
 fn assert_reads_fail(node: &Node) {
     assert!(ids(node).is_err_and(|error| error.contains("no-quorum")));
-    let local = json!({ "sql": "SELECT id FROM t WHERE id IN (1, 999)", "consistency": "local" });
-    let response = node.post_ok("/db/demo/query", &local).expect("a local read");
-    assert_eq!(response["results"][0]["rows"], json!([[1]]));
+    let rows = node.local_query("demo", "SELECT id FROM t WHERE id IN (1, 999)");
+    assert_eq!(rows, Ok(vec![json!([1])]));
 }
 
 #[test]

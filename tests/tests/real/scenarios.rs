@@ -128,7 +128,7 @@ fn replica_never_becomes_owner_and_cannot_write_without_masters() {
         });
     let error = output["error"].as_str().unwrap_or_default();
     assert!(error.contains("n1") && error.contains("n2") && !error.contains("n3"), "{output}");
-    assert_eq!(ids(&nodes[2]), Ok([1].into()), "reads must still work");
+    assert_eq!(nodes[2].local_query("demo", "SELECT id FROM t"), Ok(vec![json!([1])]));
     nodes[0].start();
     nodes[1].start();
     await_insert(&nodes[2], 3, SETTLE_TIMEOUT);
@@ -206,8 +206,8 @@ fn delete_without_quorum_is_not_visible_and_succeeds_later() {
         }
     });
     assert_eq!(
-        ids(&nodes[0]).map(|ids| ids.len()),
-        Ok(10),
+        nodes[0].local_query("demo", "SELECT count(*) FROM t"),
+        Ok(vec![json!([10])]),
         "the uncommitted delete must not be visible"
     );
     let file = lab.path_string("demo.sqlite");
