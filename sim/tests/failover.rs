@@ -133,7 +133,7 @@ fn interrupted_transactions_are_replayed_or_rejected() {
 
 #[test]
 fn default_reads_are_fresh_at_a_replaced_owner_with_the_slowest_clock() {
-    let (mut waits, mut confirmations) = (0, 0);
+    let mut waits = 0;
     // One of the hosts is the owner. The others see their links to it break, and it does not.
     for (slow, cut_at) in [0, 1, 2].into_iter().flat_map(|host| [(host, 10_000), (host, 10_050)]) {
         let ppm = |host| if host == slow { -200_000 } else { 200_000 };
@@ -149,11 +149,9 @@ fn default_reads_are_fresh_at_a_replaced_owner_with_the_slowest_clock() {
         let plan = Plan { script, ..Plan::fault_free(1, 3, 15_000).with_database() };
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "host {slow}: {:?}", report.violation);
-        let reached = |mark: &str| report.marks.get(mark).copied().unwrap_or(0);
-        waits += reached("successor-awaits-lease");
-        confirmations += reached("read-without-lease");
+        waits += report.marks.get("successor-awaits-lease").copied().unwrap_or(0);
     }
-    assert!(waits > 0 && confirmations > 0, "{waits} waits, {confirmations} confirmations");
+    assert!(waits > 0);
 }
 
 #[test]

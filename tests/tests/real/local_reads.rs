@@ -222,7 +222,7 @@ fn machine_that_is_cut_off_gets_an_error_instead_of_old_data() {
         assert!(code != 0 && output.contains("(14)"), "{output}");
     }
     // By now a user gets no stale data there either.
-    lab.file("token", &nodes[0].admin_token());
+    std::fs::write(&token, nodes[0].admin_token()).expect("the file is replaced");
     assert_eq!(read("&reading=local"), (0, "0\n".to_owned()));
 }
 
