@@ -18,6 +18,7 @@ mod http;
 mod listener;
 mod native;
 mod output;
+mod own_defaults;
 mod plaintext;
 mod proxy;
 mod random;

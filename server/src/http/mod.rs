@@ -109,6 +109,8 @@ pub(crate) struct AppState {
     tls: Option<Arc<Tls>>,
     /// Set before any port is served.
     pub(crate) loopback: OnceLock<LoopbackPorts>,
+    /// The cluster-wide settings that this node was started with.
+    pub(crate) own_defaults: OnceLock<crate::own_defaults::OwnDefaults>,
     /// The permanent archives found when the node last started or joined.
     pub(crate) archives: watch::Sender<Vec<ArchiveView>>,
 }
@@ -172,6 +174,7 @@ impl AppState {
             request_stats,
             tls,
             loopback: OnceLock::new(),
+            own_defaults: OnceLock::new(),
             archives: watch::Sender::default(),
             handle,
         }))
@@ -214,6 +217,13 @@ impl AppState {
         own.any(|condition| condition.cause == quorate_core::node::Cause::LogDamaged)
     }
 
+    /// The warnings about this process, for its status.
+    fn warnings(&self) -> Vec<String> {
+        let both = self.own_defaults.get().zip(self.handle.configuration());
+        let ignored = both.and_then(|(own, config)| own.warning(&config));
+        self.warnings.iter().cloned().chain(ignored).collect()
+    }
+
     async fn status(&self) -> Result<Status, Response> {
         self.handle.status().await.map_err(unavailable)
     }
@@ -239,7 +249,7 @@ impl AppState {
     }
 
     async fn view(&self) -> Result<StatusView, Response> {
-        Ok(StatusView::new(&self.status().await?, self.warnings.clone()))
+        Ok(StatusView::new(&self.status().await?, self.warnings()))
     }
 }
 

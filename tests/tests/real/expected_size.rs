@@ -27,3 +27,17 @@ fn cluster_is_not_ready_until_the_expected_size_is_reached() {
     lab.wait_until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
     assert_eq!(nodes[0].get("/readyz").expect("readyz").0, 200);
 }
+
+#[test]
+fn joiner_says_which_of_its_cluster_wide_settings_are_ignored() {
+    let lab = Lab::loopback();
+    let mut nodes = lab.cluster(1);
+    nodes.push(lab.node(2).with(["--expect", "3", "--db-config", &lab.dynamic_db_config()]));
+    nodes[1].start();
+    lab.await_cluster(&nodes);
+    let warning = "--expect (the cluster has 1), newNodeStrategy (the cluster has Static)";
+    lab.wait_until(&nodes[1], "warns", |view| view.warnings.iter().any(|it| it.contains(warning)));
+    nodes[1].await_log(warning, quorate_tests::SETTLE_TIMEOUT);
+    let first = nodes[0].view().expect("its status").warnings;
+    assert!(first.iter().all(|it| !it.starts_with("SETTINGS")), "{first:?}");
+}

@@ -219,6 +219,8 @@ async fn run_identities(
     )
     .map_err(Failure::refused)?;
     shut_down_on_signals(&app, Arc::clone(file))?;
+    let own_defaults = app.own_defaults.get_or_init(|| config.own_defaults.clone());
+    tokio::spawn(own_defaults.clone().log_when_joined(app.handle.clone()));
     tokio::spawn(app.clone().describe_process(config.backup_location.clone()));
     tokio::spawn(leave_when_drained(app.clone()));
     let mut servers = JoinSet::new();

@@ -23,6 +23,7 @@ use super::password::Passwords;
 use super::{Start, discovery, loopback};
 use crate::exit::Failure;
 use crate::listener::Listen;
+use crate::own_defaults::OwnDefaults;
 use crate::plaintext;
 
 /// The longest group name, as in the configuration file. An error message repeats the number.
@@ -42,6 +43,7 @@ pub(super) struct StartupConfig {
     pub(super) loopback_default: bool,
     /// Warnings for the operator, shown in the log and in the status.
     pub(super) warnings: Vec<String>,
+    pub(super) own_defaults: OwnDefaults,
     /// Default rules for databases created through this node.
     pub(super) rules: DatabaseRules,
     /// The default database for libSQL drivers.
@@ -125,7 +127,13 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
     let default_database = args.default_database.clone();
     let has_file = args.db_config.is_some();
     let rules = if has_file { settings.database.rules() } else { DatabaseRules::default() };
+    let own_defaults = OwnDefaults {
+        values: node.defaults.clone(),
+        has_file,
+        has_registration: node.join.registration.is_some(),
+    };
     Ok(StartupConfig {
+        own_defaults,
         node,
         net,
         discovery,

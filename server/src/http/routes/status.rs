@@ -63,7 +63,7 @@ pub(super) async fn view(app: &App, sections: &StatsSections) -> Result<StatusVi
             .await?;
     // Read the local status after the responses, so that it is at least as new.
     let status = app.status().await?;
-    let mut view = StatusView::new(&status, app.warnings.clone());
+    let mut view = StatusView::new(&status, app.warnings());
     if let Some(Some(name)) = &sections.shards
         && !view.databases.contains(name)
     {
