@@ -59,6 +59,11 @@ impl DirectReads {
         permits.apply(update);
     }
 
+    /// See [`ReadPermits::has_contact`].
+    pub(super) fn has_contact(&self) -> bool {
+        self.table.read().is_ok_and(|table| table.0.has_contact(self.clock.now()))
+    }
+
     /// Answers `request`, unless it has to go to the node.
     pub(super) fn run(&self, request: &Request<Work>) -> Option<Response> {
         if !self.is_supported {

@@ -365,6 +365,13 @@ impl Handle {
         (layout.configuration.clone(), layout.is_current)
     }
 
+    /// Whether the node's list of users is current, or was within the last ten seconds.
+    #[must_use]
+    pub fn has_contact(&self) -> bool {
+        self.configuration_and_currency().1
+            || self.driver.borrow().as_ref().is_some_and(|it| it.direct_reads.has_contact())
+    }
+
     /// Whether `token` is the admin token of a member on this host.
     #[must_use]
     pub fn is_local_admin_token(&self, token: TokenHash) -> bool {

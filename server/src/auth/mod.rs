@@ -57,7 +57,7 @@ pub(crate) use self::tokens::{generate, is_expired, unix_time};
 use crate::api::users::Password;
 use crate::api::view::RESTORING;
 use crate::http::routes::sql::shard_error_response;
-use crate::http::{App, AppState, error_response};
+use crate::http::{App, AppState, access_unconfirmed, error_response};
 use crate::listener::Slot;
 
 /// The access that a route requires, given the database in its path.
@@ -490,6 +490,9 @@ pub(crate) async fn guard(
         // The path says what these do. The other administrative routes log their bodies.
         (Ok(()), Need::Database(_, UserRole::Admin)) => {
             app.auth.audit.action(&principal, "database operation requested", describe());
+        }
+        (Ok(()), Need::Admin | Need::SomeAdmin) if app.may_have_missed_revocation(&principal) => {
+            return access_unconfirmed();
         }
         (Ok(()), _) => {}
         // The SQL routes have a more detailed format for a missing database.

@@ -242,10 +242,9 @@ impl AppState {
         Ok(self.handle.sql(request).await?.reply)
     }
 
-    /// Whether `principal` may be a user whose access has ended without this node's knowledge. Such a
-    /// user gets only data for which an owner vouches.
-    fn may_have_missed_revocation(&self, principal: &Principal) -> bool {
-        principal.caller().is_some() && !self.handle.configuration_and_currency().1
+    /// Whether `principal` is a user whose access may have ended without this node's knowledge.
+    pub(crate) fn may_have_missed_revocation(&self, principal: &Principal) -> bool {
+        principal.caller().is_some() && !self.handle.has_contact()
     }
 
     async fn view(&self) -> Result<StatusView, Response> {
@@ -261,6 +260,15 @@ pub(crate) fn error_response(code: StatusCode, message: &str) -> Response {
 /// A 503 response in the standard error format.
 pub(crate) fn unavailable(reason: impl ToString) -> Response {
     error_response(StatusCode::SERVICE_UNAVAILABLE, &reason.to_string())
+}
+
+/// The refusal of a user's request at a node that may have missed the end of that user's access.
+pub(crate) fn access_unconfirmed() -> Response {
+    unavailable(
+        "this node does not hear the coordinator, so it cannot tell whether this user still has \
+         access; nothing was changed. Use another node, or run the command on this one's machine \
+         with --data",
+    )
 }
 
 /// The response of a successful `/healthz`.

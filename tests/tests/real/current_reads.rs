@@ -57,8 +57,13 @@ fn user_who_is_dropped_during_a_partition_reads_nothing_at_the_cut_off_node() {
         "host: localhost\r\nauthorization: Bearer {token}\r\ncontent-type: application/json\r\n"
     );
     let local = json!({ "sql": SELECT, "consistency": "local" }).to_string();
-    let requests =
-        [("POST", "/db/demo/query", &*local), ("GET", "/db/demo/backup?allow_stale=true", "")];
+    let requests = [
+        ("POST", "/db/demo/query", &*local),
+        ("GET", "/db/demo/backup?allow_stale=true", ""),
+        ("GET", "/db/demo/usage", ""),
+        ("GET", "/admin/users", ""),
+        ("GET", "/admin/activity", ""),
+    ];
     let status = |node: &Node, (method, path, body): (&str, &str, &str)| {
         node.request(method, path, &headers, body, SETTLE_TIMEOUT).map(|(status, _)| status)
     };
@@ -78,7 +83,10 @@ fn user_who_is_dropped_during_a_partition_reads_nothing_at_the_cut_off_node() {
 
     nodes[2].restart();
     lab.wait_until(&nodes[2], "has no quorum", |view| view.no_quorum.is_some());
-    assert_eq!(requests.map(|request| status(&nodes[2], request)), [Ok(503), Ok(503)]);
+    assert_eq!(requests.map(|request| status(&nodes[2], request)), requests.map(|_| Ok(503)));
+    let url = format!("http://{}", nodes[2].http().expect("an HTTP port"));
+    let (code, output) = lab.run(3, &["recover", "--unsafe", "--url", &url, "--token", &token]);
+    assert!(code != 0 && output.contains("with --data"), "{output}");
     lab.heal();
     await_status(&nodes[2], requests[0], 401);
 }

@@ -45,6 +45,12 @@ impl ReadPermits {
         }
     }
 
+    /// Whether the node has heard from the coordinator recently enough to rely on its list of users.
+    #[must_use]
+    pub fn has_contact(&self, now: Time) -> bool {
+        now < self.contact_end
+    }
+
     /// Admits `request` if it is a read that the local copy can serve without waiting. `now` is a
     /// reading of the node's clock from after the request has arrived.
     #[must_use]
@@ -63,7 +69,7 @@ impl ReadPermits {
         let consistency = resolve_consistency(shard, consistency, &request.transaction).ok()?;
         let is_current = permit.is_current(now, &self.answers);
         if !is_current
-            && now >= self.contact_end
+            && !self.has_contact(now)
             && contact::is_required(shard, &request.op, &request.transaction)
         {
             return None;

@@ -81,7 +81,6 @@ async fn listing(app: &App, principal: &Principal) -> Result<Listing, Response> 
     let servers = collect(app, command).await?;
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let (mut activity, mut unanswered, mut ids) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let hides_sql = app.may_have_missed_revocation(principal);
     for (node, stats) in servers {
         let server = config.name_of(node);
         let Ok(stats) = stats else {
@@ -105,7 +104,7 @@ async fn listing(app: &App, principal: &Principal) -> Result<Listing, Response> 
                 age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
                 state,
                 holds_lock,
-                sql: if hides_sql { String::new() } else { sql },
+                sql,
             });
         }
     }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::databases::not_in_cluster;
 use super::remote_copy::RemoteCopy;
 use crate::auth::Principal;
-use crate::http::{ApiError, App, unavailable};
+use crate::http::{ApiError, App, access_unconfirmed, unavailable};
 
 /// How long the owner may take to confirm the last write, and then a copy to become available.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -70,10 +70,7 @@ pub(crate) async fn download(
     };
     let (File { index, bytes, body }, may_lack_writes) = found.map_err(unavailable)?;
     if may_lack_writes && !shard.has_stale_reads() && app.may_have_missed_revocation(&principal) {
-        return Err(unavailable(
-            "this node hears neither the coordinator nor the shard's owner, so it cannot tell who may \
-             read; run the command on its machine, with --data",
-        ));
+        return Err(access_unconfirmed());
     }
     // Positions in different logs cannot be compared.
     if app.handle.configuration().is_none_or(|now| now.shard_of(shard.shard.log).is_none()) {

@@ -19,7 +19,7 @@ use super::databases::not_in_cluster;
 use crate::api::admin::Change;
 use crate::auth::Principal;
 use crate::http::body::JsonBody;
-use crate::http::{ApiError, App};
+use crate::http::{ApiError, App, access_unconfirmed};
 
 /// How long a request is repeated while servers connect or open their copies.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -41,6 +41,13 @@ pub(crate) async fn recover(
     JsonBody(request): JsonBody<RecoveryRequest>,
 ) -> Changed {
     let RecoveryRequest { shards, stopped, may_replace_cluster, .. } = &request;
+    // The recovered cluster would keep this node's users for good, so not even a brief doubt will do.
+    if *may_replace_cluster
+        && principal.caller().is_some()
+        && !app.handle.configuration_and_currency().1
+    {
+        return Err(access_unconfirmed());
+    }
     let detail = json!({ "shards": shards, "stopped": stopped, "cluster": may_replace_cluster });
     app.auth.audit.action(&principal, "recovery requested", detail);
     let cluster = || app.handle.configuration().map(|config| config.cluster);

@@ -19,7 +19,7 @@ use super::databases::{not_found, not_in_cluster};
 use super::status::{STATS_TIMEOUT, collect};
 use crate::api::usage::{ShardUsage, StatementUsage, UsageReport};
 use crate::auth::{Need, Principal};
-use crate::http::App;
+use crate::http::{App, access_unconfirmed};
 
 /// The time for reading all sizes, and one of them.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,8 +40,12 @@ pub(crate) async fn of_all(
 
 pub(crate) async fn of_database(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(name): Path<String>,
 ) -> Result<Json<UsageReport>, Response> {
+    if app.may_have_missed_revocation(&principal) {
+        return Err(access_unconfirmed());
+    }
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let database = config.databases.get(&name).ok_or_else(|| not_found(&name))?;
     let shards = database.shards.values().filter_map(|shard| config.shard_of(shard.log)).collect();
