@@ -22,8 +22,6 @@ use crate::exit::Failure;
 use crate::output::terminal::confirm;
 use crate::output::{print, print_json, table};
 
-const FOREIGN_KEYS_OFF: &str = "PRAGMA default_foreign_keys = OFF";
-
 /// The value of a flag that turns a setting on or off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Switch {
@@ -59,8 +57,9 @@ Examples:
         #[arg(long, requires = "from_db", conflicts_with = "from")]
         allow_stale: bool,
         /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
-        #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
-        foreign_keys: Switch,
+        /// [default: on, or the setting of a backup or of the source of a clone]
+        #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
+        foreign_keys: Option<Switch>,
         #[command(flatten)]
         placement: Placement,
         #[command(flatten)]
@@ -183,11 +182,12 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
                     format!("(configuration version {version})")
                 }
             };
-            if *foreign_keys == Switch::Off {
-                disable_foreign_keys(&Client::find(target)?, name).inspect_err(|_| {
+            if let Some(switch) = foreign_keys {
+                let value = if *switch == Switch::Off { "OFF" } else { "ON" };
+                set_foreign_keys(&Client::find(target)?, name, value).inspect_err(|_| {
                     eprintln!(
-                        "database {name} was created, but foreign keys may still be on; for each \
-                         shard, run: quorate sql {name}/SHARD \"{FOREIGN_KEYS_OFF}\""
+                        "database {name} was created, but foreign keys may not be {value}; for each \
+                         shard, run: quorate sql {name}/SHARD \"PRAGMA default_foreign_keys = {value}\""
                     );
                 })?;
             }
@@ -290,14 +290,15 @@ fn create_from(
     Ok(format!("from {source_name} ({} bytes)", response.bytes))
 }
 
-/// Turns foreign keys off in every shard. The setting is part of a shard's replicated content.
-fn disable_foreign_keys(client: &Client, database: &str) -> Result<(), Failure> {
+/// Turns foreign keys `ON` or `OFF` in every shard. The setting is part of a shard's replicated content.
+fn set_foreign_keys(client: &Client, database: &str, value: &str) -> Result<(), Failure> {
     const TIMEOUT_SECONDS: u64 = 30;
 
     // An owner of release 0.3.0 ignores the first statement, and stores the second.
-    let statement = |sql: &str| StatementBody { sql: sql.to_owned(), args: None };
+    let statement =
+        |pragma| StatementBody { sql: format!("PRAGMA {pragma} = {value}"), args: None };
     let body = SqlBody {
-        statements: [FOREIGN_KEYS_OFF, "PRAGMA foreign_keys = OFF"].map(statement).into(),
+        statements: ["default_foreign_keys", "foreign_keys"].map(statement).into(),
         timeout_ms: Some(TIMEOUT_SECONDS * 1000),
         ..SqlBody::default()
     };

@@ -98,6 +98,8 @@ fn writer_cannot_turn_foreign_keys_off_for_others() {
     node.sql("demo", orphan).assert(1, &["FOREIGN KEY"]);
     node.run_ok(&["sql", "demo", "PRAGMA default_foreign_keys = OFF"]);
     as_writer(&[orphan]).assert(0, &[]);
+    node.run_ok(&["db", "create", "strict", "--from-db", "demo", "--foreign-keys", "on"]);
+    node.sql("strict", orphan).assert(1, &["FOREIGN KEY"]);
 }
 
 #[test]
