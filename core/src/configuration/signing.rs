@@ -210,7 +210,8 @@ impl SignedTokens {
         }
     }
 
-    fn revoke(&mut self, database: &str, issued_by: u64) {
+    /// Revokes the tokens for `database` that were issued by this time, in Unix seconds.
+    pub fn revoke(&mut self, database: &str, issued_by: u64) {
         let time = self.revoked.entry(database.to_owned()).or_default();
         *time = (*time).max(issued_by);
     }

@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use quorate_core::backup::{Manifest, ManifestName, RestoreTarget, SnapshotName};
-use quorate_core::configuration::{AllowedOrigins, Credentials, DatabaseRules, HostRejection};
+use quorate_core::configuration::{
+    AllowedOrigins, Credentials, DatabaseRules, Grants, HostRejection, MAIN,
+};
 use quorate_core::{ClusterId, ClusterVersion, WallTime};
 use quorate_io::backup::{BackupReader, History, format_time};
 
@@ -16,6 +19,7 @@ use crate::api::settings::SettingsJson;
 use crate::api::version::VersionView;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
+use crate::auth::{ISSUED_AHEAD_MAX, unix_time};
 use crate::commands::db::check_creation;
 use crate::exit::Failure;
 
@@ -44,6 +48,8 @@ pub(super) struct Plan {
     servers: ServerMap,
     /// The databases that were created too late for the manifest.
     unlisted: BTreeSet<String>,
+    /// The databases whose grants and signed tokens are left out, because those may belong to a later one of the name.
+    replaced: Vec<String>,
 }
 
 /// A database, placed on the new servers.
@@ -116,6 +122,14 @@ impl Plan {
                     .concat()
             )));
         }
+        let mut credentials = newest.credentials.clone();
+        let mut replaced = Vec::new();
+        for (name, database) in &manifest.databases {
+            let log = newest.databases.get(name).and_then(|it| it.logs.get(MAIN));
+            if log != database.logs.get(MAIN) && end_access(&mut credentials, name, unix_time()) {
+                replaced.push(name.clone());
+            }
+        }
         let servers = ServerMap::new(&manifest.servers, &status.servers, &args.map)?;
         let mut databases = Vec::new();
         for (name, database) in manifest.databases {
@@ -139,7 +153,7 @@ impl Plan {
         } else {
             "encrypted, but to other keys than the old one; see `quorate backups recipients`"
         };
-        let (credentials, credentials_time) = (newest.credentials, newest_name.time);
+        let credentials_time = newest_name.time;
         let at = args.at;
         Ok(Self {
             source,
@@ -157,6 +171,7 @@ impl Plan {
             credentials_time,
             servers,
             unlisted,
+            replaced,
         })
     }
 
@@ -209,8 +224,32 @@ impl Plan {
                  --from URL` restores its rows"
             );
         }
+        for name in &self.replaced {
+            let _ = writeln!(
+                text,
+                "left out:   the grants for {name} and its signed tokens, because it was dropped or \
+                 recovered after that time; use `quorate user grant`, and issue new tokens"
+            );
+        }
         text
     }
+}
+
+/// Removes the grants for exactly `database` from users and tokens, and revokes the signed tokens that
+/// it accepts at the time `now`. Returns whether there may have been any.
+fn end_access(credentials: &mut Credentials, database: &str, now: u64) -> bool {
+    let mut has_removed = credentials.signed_tokens.keys().next().is_some();
+    Arc::make_mut(&mut credentials.signed_tokens).revoke(database, now + ISSUED_AHEAD_MAX);
+    for user in credentials.users.values_mut().map(Arc::make_mut) {
+        let limits = user.tokens.values_mut().filter_map(|token| token.limit.as_mut());
+        for grants in limits.chain([&mut user.grants]) {
+            let others = grants.iter().filter(|(pattern, _)| *pattern != database);
+            let kept: Grants = others.map(|(pattern, role)| (pattern.to_owned(), role)).collect();
+            has_removed |= kept != *grants;
+            *grants = kept;
+        }
+    }
+    has_removed
 }
 
 /// The databases whose backup began after `manifest` was `written`, and by the time `at`.
@@ -247,4 +286,17 @@ fn target(
         _ => RestoreTarget::Index(history.last_index()),
     };
     Ok((target, history.snapshot_for(target)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signed_tokens_of_a_later_database_do_not_open_the_restored_one() {
+        let mut credentials = Credentials::default();
+        end_access(&mut credentials, "shop", 1000);
+        let revoked = |name| credentials.signed_tokens.revocation_of(name).issued_by;
+        assert_eq!([revoked("shop"), revoked("other")], [Some(1000 + ISSUED_AHEAD_MAX), None]);
+    }
 }

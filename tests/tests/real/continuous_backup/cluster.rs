@@ -175,6 +175,9 @@ fn restore_to_a_time_keeps_later_revocations_and_continues_after_a_failure() {
     insert_all(&old[0], 5..10);
     old[0].run_ok(&["db", "drop", "dropped_after", "--yes"]);
     old[0].run_ok(&["db", "create", "created_after"]);
+    // The next tenant of that name must not get the former one's rows.
+    old[0].run_ok(&["db", "create", "dropped_after"]);
+    old[0].run_ok(&["user", "add", "next", "--role", "reader", "--db", "dropped_after"]);
     old[0].run_ok(&["user", "token", "drop", "root", "leaked"]);
     await_current(&old[0]);
     await_manifest(&store, &["--data", &data, "--at", &time], &["tokens: 1"]);
@@ -200,7 +203,11 @@ fn restore_to_a_time_keeps_later_revocations_and_continues_after_a_failure() {
     for file in files_under(&lab.path("store/demo")).into_iter().filter(is_segment) {
         fs::write(file, "damaged").expect("written");
     }
-    store.run(&[&restore[..], &["--skip", "broken_too"]].concat()).assert(0, &["databases: 3"]);
+    store
+        .run(&[&restore[..], &["--skip", "broken_too"]].concat())
+        .assert(0, &["databases: 3", "the grants for dropped_after"]);
+    let users = new[0].run_ok(&["user", "list"]);
+    assert!(users.contains("next") && !users.contains("dropped_after"), "{users}");
     let databases = new[0].get("/status").expect("a status").1["databases"].take();
     assert_eq!(databases, json!(["broken", "demo", "dropped_after"]));
     assert_eq!(config(&new[0], "broken")["maxSize"], Value::Null);
