@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer};
 const LIST_CAPACITY_MIN: usize = 4;
 const MAP_CAPACITY_MIN: usize = 11;
 
-/// What the lists and maps of one request may take.
+/// The memory limit for the lists and maps of one request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowance {
     /// The memory of all their elements.
@@ -28,7 +28,7 @@ pub(crate) struct Allowance {
 pub(crate) struct Exceeded;
 
 thread_local! {
-    /// What is left for the request that this thread is parsing. `None` once it is exceeded.
+    /// The remaining budget of the request that this thread is parsing. `None` once it is exceeded.
     static LEFT: Cell<Option<Allowance>> = const { Cell::new(None) };
 }
 

@@ -57,7 +57,7 @@ impl Namespace {
         }
         if self.isolated {
             command.args(["netns", "exec", &self.name]).arg(program);
-            // Nobody else is on the networks of a lab.
+            // The networks of a lab have no other hosts.
             command.env("QUORATE_ALLOW_PLAINTEXT", "true");
         }
         command

@@ -23,7 +23,7 @@ const LEASE_WAIT: Duration = Duration::from_millis(300);
 /// Rounds that begin within this time count from the start of the first, which bounds their list.
 const ROUND_RESOLUTION: Duration = Duration::from_millis(10);
 
-/// What a node knows of the leases of other nodes.
+/// A node's record of the leases that it may have granted.
 ///
 /// Its times are *steady*: they leave out what the clock has [skipped](Raft::set_skipped_time).
 #[cfg_attr(feature = "model", derive(Clone))]

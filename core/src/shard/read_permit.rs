@@ -18,7 +18,7 @@ pub struct ReadPermit {
     pub(super) term_start: Index,
     /// If this node owns the shard and its copy has every acknowledged write: the end of its lease.
     pub(super) lease_end: Option<Time>,
-    /// What extends that lease while the shard sleeps.
+    /// The extension of that lease while the shard sleeps.
     pub(super) shared_lease: Option<Arc<SharedLease>>,
 }
 

@@ -32,7 +32,7 @@ const DRAIN_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// request that is a little too long.
 const LIST_LENGTH_MAX: usize = 2 * super::routes::sql::STATEMENTS_MAX;
 
-/// What the few lists of a tiny request take, with their spare capacity.
+/// The memory of the few lists of a tiny request, with their spare capacity.
 const ESSENTIAL_BYTES_MAX: usize = 4 * TINY_BYTES_MAX;
 
 /// Why a body was rejected.

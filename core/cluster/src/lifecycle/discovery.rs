@@ -192,7 +192,7 @@ impl Discovery {
         // A failed handshake shows that a node of this group exists. A mistyped password must not
         // result in a second cluster.
         // Test: `wrong_password_is_refused_without_affecting_the_cluster`.
-        // Nobody has typed a generated one, and another user's nodes must not block this user's.
+        // A generated one cannot be mistyped, and another user's nodes must not block this user's.
         // Test: `refused_node_with_a_generated_password_forms_its_own_cluster`.
         let is_locked_out =
             peers.is_empty() && dialer.was_refused(now) && !cx.options.generated_password;

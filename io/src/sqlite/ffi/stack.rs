@@ -21,7 +21,7 @@ use super::memory;
 
 /// The stack of a thread that runs SQLite. Only the part that is used takes memory.
 pub const STACK_BYTES: usize = 16 << 20;
-/// What a client's statement may use. All that the previous release could run fitted into 2 MiB.
+/// The stack budget of a client's statement. Release 0.3.0 ran statements in 2 MiB.
 const CLIENT_BYTES: usize = 3 << 20;
 /// The engine's own statements may use this many times as much, so that every copy can apply what an
 /// owner has accepted, even if its compiler has made larger frames.

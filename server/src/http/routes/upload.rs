@@ -21,7 +21,7 @@ const FILE_QUOTAS_MAX: u64 = 4;
 /// The body of a request, which may consist of several files.
 pub(super) struct Upload {
     stream: BodyDataStream,
-    /// What has arrived and has not been taken yet.
+    /// The data that has arrived and has not been taken yet.
     rest: Bytes,
     has_begun: bool,
 }
