@@ -65,6 +65,7 @@ fn adopted_file_holds_nothing_that_was_deleted() {
         "CREATE VIRTUAL TABLE f5 USING fts5(number)",
         "CREATE VIRTUAL TABLE f4 USING fts4(number)",
         "CREATE VIRTUAL TABLE outside USING fts5(number, content = cards)",
+        "CREATE VIRTUAL TABLE bare USING fts5(number, content = '')",
         "CREATE VIRTUAL TABLE places USING rtree(id, low, high, +label)",
         "CREATE VIRTUAL TABLE shapes USING geopoly(label)",
         "INSERT INTO shapes(rowid, _shape, label) VALUES(7, geopoly_regular(0, 0, 1, 3), 'kept')",
@@ -81,6 +82,9 @@ fn adopted_file_holds_nothing_that_was_deleted() {
         "DELETE FROM f5 WHERE number NOT LIKE 'kept%'",
         "DELETE FROM f4 WHERE number NOT LIKE 'kept%'",
         "DELETE FROM places WHERE id = 2",
+        // One transaction inserts and deletes the only row.
+        &format!("INSERT INTO bare(rowid, number) VALUES(1, '{SECRET}')"),
+        &format!("INSERT INTO bare(bare, rowid, number) VALUES('delete', 1, '{SECRET}')"),
     ]);
     let path = copies.dir.path().join("clone.db");
     assert!(crate::sqlite::checkpoint_all(copies.follower.path()).unwrap());
