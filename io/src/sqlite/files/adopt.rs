@@ -24,6 +24,8 @@ use crate::sqlite::checksum::{self, MAGIC, wal_mark::WalMark};
 use crate::sqlite::errors::{code_and_message, fault};
 use crate::sqlite::execute::{authorizer, extensions, schema_text};
 use crate::sqlite::ffi::memory;
+use crate::sqlite::replicate::hash::table_fault;
+use crate::sqlite::replicate::outline;
 use crate::sqlite::replicate::schema::find_forbidden_name;
 use crate::sqlite::replicate::tables::{TableError, TableInfo, quoted};
 use quorate_core::sql::lexer::Token;
@@ -89,6 +91,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     check_collations(&conn)?;
     check_integrity(&conn)?;
     check_schema(&conn)?;
+    let backed_up = open::read_meta(&conn).ok().map(|meta| meta.at.index);
     let foreign_keys = drop_internal_tables(&conn)?.unwrap_or(foreign_keys);
     conn.execute_batch(&open::create_tables_sql())
         .map_err(|error| invalid_internal_table(RECORDS, &error))?;
@@ -96,6 +99,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     // Left by SQLite before 3.8.1. ANALYZE would empty it on the owner only.
     conn.execute_batch("DROP TABLE IF EXISTS sqlite_stat3")?;
     write_meta(&conn, &Meta { at: Position::default(), foreign_keys })?;
+    outline::record_origin(&conn, backed_up).map_err(table_fault)?;
     conn.execute_batch("COMMIT")?;
     conn.close().map_err(|(_, error)| error)?;
     WalMark::remove(&open::with_suffix(path, "-wal"));

@@ -33,7 +33,7 @@ pub(crate) fn hash_in_transaction(conn: &Connection) -> Result<ContentHash, Faul
     hash(conn).map_err(table_fault)
 }
 
-pub(super) fn table_fault(error: TableError) -> Fault {
+pub(crate) fn table_fault(error: TableError) -> Fault {
     match error {
         TableError::Sql(error) => fault(error),
         TableError::Unsupported(reason) => Fault::Corrupt(reason),

@@ -29,6 +29,7 @@ mod local;
 mod lost_writes;
 mod memory_guard;
 mod nesting;
+mod outlines;
 mod pinned;
 mod pragmas;
 mod quota;
