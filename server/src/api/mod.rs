@@ -7,6 +7,7 @@ pub(crate) mod cluster_stats;
 pub(crate) mod confirmation;
 pub(crate) mod copy_status;
 pub(crate) mod databases;
+mod fields;
 pub(crate) mod maintenance;
 pub(crate) mod node_info;
 pub(crate) mod settings;

@@ -10,10 +10,21 @@ use quorate_io::config::DatabaseConfig;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::fields::Fields;
+
 /// All settings in a response, or in a request those that change. It is untyped, so that a command
 /// shows the keys of a later release and leaves them alone.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(try_from = "Fields")]
 pub(crate) struct SettingsJson(BTreeMap<String, Value>);
+
+impl TryFrom<Fields> for SettingsJson {
+    type Error = String;
+
+    fn try_from(fields: Fields) -> Result<Self, String> {
+        Ok(Self(fields.unique()?.into_iter().collect()))
+    }
+}
 
 impl SettingsJson {
     /// Every setting of `rules`, with null for those that are not set.
