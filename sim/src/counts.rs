@@ -236,8 +236,10 @@ counts! {
     FatalRequestsRepeated = "fatal-requests-repeated",
     /// A failover client's request timed out without being applied.
     ClientTimedOut = "client-timed-out",
-    /// A failover client rejected a request because too many were in flight.
+    /// A request of a failover client was refused as busy.
     ClientBusy = "client-busy",
+    /// The same, while a client without failover kept the lock because a fault had delayed its step.
+    ClientBusyBehindDelayed = "client-busy-behind-delayed",
     /// A failover client's write was committed on fewer copies than its write quorum.
     ClientBelowQuorum = "client-below-quorum",
     /// A failover client's transaction had a conflict with another.

@@ -89,6 +89,8 @@ pub(crate) struct DirectClients {
     pub(super) sessions: ClientSessions,
     /// The interactive transactions that the clients have open.
     pub(super) transactions: Transfers,
+    /// When the latest of those began, and when it last ran a step.
+    latest_transaction: (u64, u64),
     /// The last number used as a request id, key or value.
     last_id: u64,
 }
@@ -114,6 +116,13 @@ impl DirectClients {
     /// The host that a client currently uses.
     pub(super) fn host(&self, client_index: usize) -> usize {
         self.all[client_index].host
+    }
+
+    /// Whether a transaction of these clients has worked for more than a second, which only a fault
+    /// causes, and has not been idle for longer than `idle` since.
+    pub(super) fn has_delayed_transaction(&self, now: u64, idle: Duration) -> bool {
+        let (began, stepped) = self.latest_transaction;
+        stepped - began > 1000 * MS && Duration::from_nanos(now - stepped) <= idle
     }
 
     pub(super) fn next(&mut self) -> u64 {
@@ -419,6 +428,11 @@ impl World {
             self.expect_confirmation((log, op.clone(), request.at), reply);
         }
         self.count_reply(reply);
+        match reply {
+            Reply::Began { .. } => self.clients.latest_transaction = (self.now, self.now),
+            Reply::Stepped { .. } => self.clients.latest_transaction.1 = self.now,
+            _ => {}
+        }
         self.observe_response(&request, response);
         self.expect_fresh(request.fresh, reply);
         if let Some(attempt) = request.attempt {

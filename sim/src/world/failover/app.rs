@@ -259,10 +259,13 @@ impl World {
             (true, Reply::Failed(_)) => app.consecutive_failures.saturating_add(1),
             _ => 0,
         };
+        let idle = self.plan.databases.as_ref().map(|it| it.limits.interactive_idle_timeout);
+        let is_delayed = idle.is_some_and(|it| self.clients.has_delayed_transaction(self.now, it));
         self.counts.add(match answer.error() {
             None => Count::ClientDone,
             Some(RequestError::Unconfirmed(_)) => Count::ClientUnknown,
             Some(RequestError::GaveUp(_)) => Count::ClientTimedOut,
+            Some(RequestError::Busy) if is_delayed => Count::ClientBusyBehindDelayed,
             Some(RequestError::Busy) => Count::ClientBusy,
             Some(RequestError::CommittedBelowQuorum { .. }) => Count::ClientBelowQuorum,
             Some(error) if error.conflict().is_some() => Count::ClientConflicts,
