@@ -360,7 +360,10 @@ impl Receiver {
             is_useless && makes_room && voters.iter().filter(has_all).count() * 2 > voters.len()
         };
         let failed = self.local_backoffs.iter().filter(|(log, failure)| {
-            cx.shards.shard(**log).is_some_and(|local| obstructs(**log, failure, local))
+            // A copy that has lost its place would not return, although it may still vote.
+            // Test: `outdated_copy_that_has_lost_its_place_stays_while_it_votes`.
+            cx.listed_shard(**log).is_some_and(|it| it.shard.copies.contains_key(&cx.id()))
+                && cx.shards.shard(**log).is_some_and(|local| obstructs(**log, failure, local))
         });
         failed.map(|(log, _)| *log).collect()
     }

@@ -260,6 +260,27 @@ fn outdated_copy_makes_room_for_its_replacement_only_while_a_majority_has_newer_
 }
 
 #[test]
+fn outdated_copy_that_has_lost_its_place_stays_while_it_votes() {
+    let (mut world, log, [away, owner, third]) = outdated_without_room();
+    world.kill(third);
+    world.start(away);
+    world.run(SECOND * 20);
+    let names = [owner, third].map(|at| format!("n{at}"));
+    configure(&mut world, owner, places(&[&names[0], &names[1]]));
+    // The third server gives the copy its majority of newer ones, but cannot help to exclude it.
+    world.start(third);
+    world.cut(owner, third);
+    let is_deleted = |w: &World| w.node(away).shard(log).is_none();
+    let is_excluded = |w: &World| {
+        let raft = w.shard(owner, log).log();
+        !raft.membership().contains(w.id(away)) && raft.membership_index() <= raft.commit()
+    };
+    assert!(!world.until(SECOND * 20, |w| is_deleted(w) && !is_excluded(w)));
+    world.heal();
+    world.wait(SECOND * 60, is_deleted);
+}
+
+#[test]
 fn copy_without_room_for_a_restored_file_makes_room_for_its_replacement() {
     let (mut world, log) = on_small_disks(3, &Settings::default());
     insert_keys(&mut world, 0, 0..200);
