@@ -314,7 +314,7 @@ impl Cluster {
             // must not keep the server's health from being recorded.
             // Test: `probation_ends_for_a_server_whose_zone_is_rejected`.
             let valid = command.filter(|command| dry_run(cx, command).is_ok());
-            if let Some(command) = (valid.or_else(|| coordinator.find_namesake(cx, entry)))
+            if let Some(command) = (valid.or_else(|| coordinator.find_namesake(cx, health, entry)))
                 .or_else(|| coordinator.reconcile_health(cx, health, entry))
                 && let Some((index, _)) = local.propose(&command)
             {

@@ -262,23 +262,24 @@ impl CoordinatorState {
     pub(super) fn find_namesake(
         &self,
         cx: &View,
+        health: &Health,
         (holder, server): (NodeId, &Server),
     ) -> Option<ConfigCommand> {
         if self.proposed.contains_key(&holder) {
             return None;
         }
         let config = cx.cluster_config?;
-        // A server that restarts on an empty disk may be back before its former link has closed. It
-        // has then been silent on that link since before the new one was opened.
-        let heard = match holder == cx.id() {
+        // A server that restarts on an empty disk may be back before the last packets of its former
+        // process have arrived. Test: `late_packets_of_a_server_do_not_make_its_successor_a_namesake`.
+        let running_after = match holder == cx.id() {
             true => cx.now,
-            false => cx.links.primary_link(holder)?.last_heard,
+            false => health.running_after(holder)?,
         };
         let is_namesake = |link: &&Link| {
             let (Some(hello), Some(info)) = (&link.hello, &link.info) else { return false };
             hello.name == server.name
                 && hello.addresses.node != server.addresses.node
-                && link.opened_at < heard
+                && link.opened_at < running_after
                 && info.cluster.is_none_or(|cluster| cluster == config.cluster)
                 && !config.servers.contains_key(&link.peer)
                 && config.check_namesake(link.peer, &server.name).is_ok()

@@ -276,6 +276,12 @@ impl Health {
         self.round_trips.get_mut(&peer).is_some_and(|it| it.on_echo(now, link))
     }
 
+    /// The latest time after which `peer` is known to have been running. The arrival of a packet
+    /// does not show that, because the packet may have outlived its sender.
+    pub(crate) fn running_after(&self, peer: NodeId) -> Option<Time> {
+        self.round_trips.get(&peer)?.running_after
+    }
+
     /// Records the verdict on this node in a peer's configuration, unless a later version is known.
     /// Returns whether the verdict has changed. The peer must belong to this cluster.
     ///

@@ -48,6 +48,8 @@ pub(super) struct RoundTrips {
     /// Whether that process has announced its shutdown.
     pub is_stopping: bool,
     pending: Option<Probe>,
+    /// When the last probe that has been answered was sent. The peer's process was running later.
+    pub running_after: Option<Time>,
     /// The round trip that has ended in this interval.
     answered: Option<Duration>,
     /// The longest of the recent round trips, up to [`SILENCE_MAX`]. It rises at once and falls by
@@ -104,6 +106,7 @@ impl RoundTrips {
         // After a pause the time is too short, and would corrupt the shortest round trip. An answer
         // after more than `SILENCE_MAX` ends an outage, and is no sample either.
         if probe.is_exact {
+            self.running_after = Some(probe.sent);
             self.shortest = Some(self.shortest.map_or(took, |known| took.min(known + DRIFT)));
             self.answered = Some(took).filter(|took| *took <= SILENCE_MAX);
         }

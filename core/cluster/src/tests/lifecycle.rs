@@ -265,6 +265,16 @@ fn refused_namesake_does_not_replace_a_server_that_reboots() {
 }
 
 #[test]
+fn late_packets_of_a_server_do_not_make_its_successor_a_namesake() {
+    let mut world = cluster(3, &Defaults::default());
+    world.delays.insert((2, 0), SECOND);
+    world.run(SECOND * 2);
+    world.power_off(2);
+    let successor = world.launch("n2", Defaults::default());
+    world.converge(SECOND * 20, &[0, 1, successor]);
+}
+
+#[test]
 fn a_wiped_disk_returns_under_its_old_name_with_a_new_id() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);

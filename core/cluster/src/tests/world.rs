@@ -38,6 +38,8 @@ pub(super) struct World {
     flushed: BTreeMap<LinkId, (usize, usize)>,
     /// One-way partitions: packets from the first machine to the second are dropped.
     pub blocked: BTreeSet<(usize, usize)>,
+    /// The time that packets take from the first machine to the second, where that is not one step.
+    pub delays: BTreeMap<(usize, usize), Duration>,
     /// Addresses that lead to a machine regardless of what it advertises.
     pub routes: BTreeMap<SocketAddr, usize>,
     /// How long a dial to an unused address takes to fail.
@@ -95,6 +97,11 @@ impl World {
         for link in self.links_of(at).into_keys() {
             self.close(at, link);
         }
+    }
+
+    /// Ends the process without closing its links. The packets that it has sent still arrive.
+    pub(super) fn power_off(&mut self, at: usize) {
+        self[at].node = None;
     }
 
     /// Drops all packets between two machines.
@@ -250,7 +257,9 @@ impl World {
             Output::Close(link) => self.close(at, link),
             Output::Packet(link, bytes) => {
                 if let Some((a, b)) = self.links.get(&link).copied() {
-                    self.post(STEP, a + b - at, Input::Packet { link, bytes });
+                    let to = a + b - at;
+                    let delay = self.delays.get(&(at, to)).copied().unwrap_or(STEP);
+                    self.post(delay, to, Input::Packet { link, bytes });
                 }
             }
             Output::Reply(id, reply) => _ = self[at].replies.insert(id, reply),
