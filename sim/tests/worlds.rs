@@ -428,6 +428,30 @@ fn budget_of_a_shard_shrinks_when_an_operator_stops_a_dynamic_voter() {
 }
 
 #[test]
+fn budget_shrinks_when_a_dynamic_voter_is_evicted_beside_undetected_damage() {
+    let is_exceeded = |new_node_strategy, damaged: usize| {
+        let script = vec![
+            at(7_000, Action::Crash { hosts: 0b100, power: false, down: 40_000_000_000 }),
+            at(
+                7_500,
+                Action::CorruptLog { host: damaged, which: 1, back: 1, more: 0, records: true },
+            ),
+            at(35_000, Action::Crash { hosts: 1 << damaged, power: false, down: 10_000_000 }),
+        ];
+        let mut plan =
+            Plan { script, excess_ppm: 0, ..Plan::fault_free(1, 3, 36_000).with_database() };
+        plan.defaults.new_node_strategy = new_node_strategy;
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "{damaged}: {:?}", report.violation);
+        assert_eq!(report.counts["logs-corrupted"], 1);
+        report.budget_exceeded_by.as_deref() == Some("a corrupt log")
+    };
+    // One of the two that remain is the tie-breaker.
+    assert!((0..2).any(|damaged| is_exceeded(Registration::Dynamic, damaged)));
+    assert!(!(0..2).any(|damaged| is_exceeded(Registration::Static, damaged)));
+}
+
+#[test]
 fn cluster_that_has_lost_every_disk_reports_its_former_backup() {
     // Any earlier, the operator would create the database again.
     let wipe = |host| at(14_900, Action::Wipe { host, down: 1_000_000_000 });

@@ -71,7 +71,7 @@ pub(crate) struct Ledger {
     pub salvaged: BTreeSet<(NodeId, LogId)>,
     /// The servers whose own request has removed them, each with its incarnation at that time.
     left: BTreeMap<NodeId, Option<Incarnation>>,
-    /// Each of those removals, with the configuration that preceded it.
+    /// Each removal of a dynamic server that had stopped or was unreachable, with the configuration before it.
     departures: Vec<(NodeId, Arc<Configuration>)>,
     /// Whether any node has advertised this cluster yet.
     pub announced: bool,
@@ -332,8 +332,8 @@ impl Ledger {
             && self.config().is_some_and(|config| !config.servers.contains_key(&directory.node))
     }
 
-    /// Whether a dynamic server that held `log` has been removed after `version`, because an operator
-    /// had stopped it.
+    /// Whether a dynamic server that held `log` has been removed after `version`, because it had stopped or
+    /// was unreachable.
     pub(crate) fn has_departure(&self, log: LogId, version: ConfigVersion) -> bool {
         self.departures.iter().any(|(node, before)| {
             let has_copy =
@@ -348,6 +348,8 @@ impl Ledger {
         let Some(before) = self.history.last() else { return Ok(()) };
         if reason == RemoveReason::Left {
             self.left.insert(node, before.last_incarnation(node));
+        }
+        if matches!(reason, RemoveReason::Left | RemoveReason::Unreachable) {
             self.departures.push((node, Arc::clone(before)));
         }
         before.shards().try_for_each(|shard| {

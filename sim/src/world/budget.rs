@@ -154,7 +154,7 @@ impl World {
     /// Damage to a log takes effect when `host` next starts. Until then no one could know of it. A shard that is
     /// configured with too few copies to survive it may have been placed there since the injection, and a new
     /// shard may have started while too few other servers were up. Likewise, operators may have left the cluster
-    /// with too few masters, or a shard with too few voters by stopping a dynamic server.
+    /// with too few masters, and a dynamic server that was away may have lost its vote, as it must.
     pub(super) fn charge_latent_damage(&mut self, host: usize) {
         let latent = self.allowance.latent.remove(&host);
         let Some(directory) = self.hosts[host].dir.map(|dir| self.disks.get(dir)) else { return };
@@ -175,14 +175,14 @@ impl World {
         }
     }
 
-    /// Whether an operator's stop has taken a dynamic server out of `log` since `damage` was injected.
+    /// Whether a dynamic server that was away has left `log` since `damage` was injected.
     fn has_departure(&self, config: &Configuration, log: LogId, damage: LatentDamage) -> bool {
         let ledger = self.checks.config_ledger(config.cluster);
         ledger.is_some_and(|it| it.has_departure(log, damage.version))
     }
 
-    /// Whether operators have taken masters away since `damage` was injected, and those that remain are too
-    /// few to do without `host`. Removals that the cluster decides by itself excuse nothing.
+    /// Whether operators have taken masters away since `damage` was injected, or dynamic ones have left, and those
+    /// that remain are too few to do without `host`.
     fn has_shrunk_onto_damage(&self, host: usize, damage: LatentDamage) -> bool {
         let Some(config) = self.config_of(host) else { return false };
         let was_requested = self.issued[damage.commands..].iter().any(|it| {
