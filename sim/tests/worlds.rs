@@ -579,6 +579,30 @@ fn cut_off(host: usize, hosts: usize, lasts: u64) -> Action {
     Action::Partition { id: 1, from, to, both: true, datagrams: true, streams: true, lasts }
 }
 
+#[test]
+fn original_of_a_clone_gets_another_name_when_their_cluster_has_dissolved() {
+    let have_both_dissolved = |seed| {
+        let (from, to, lasts) = (0b1000_0111, 0b0111_1000, 6_000_000_000);
+        let cut = Action::Partition {
+            id: 1,
+            from,
+            to,
+            both: true,
+            datagrams: true,
+            streams: true,
+            lasts,
+        };
+        let script = vec![at(0, cut), at(4_000, Action::Clone { host: 1 })];
+        let mut plan = Plan { script, excess_ppm: 0, ..Plan::fault_free(seed, 8, 30_000) };
+        plan.hosts[7].start_at = None;
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean() && report.is_healthy, "{seed}: {:?}", report.violation);
+        report.counts["dissolutions"] == 4
+    };
+    // The original may return before the merge, and is then refused.
+    assert!((0..10).any(have_both_dissolved));
+}
+
 /// Makes the hosts find each other by a list of all addresses.
 fn list_hosts(plan: &mut Plan) {
     let seeds = Vec::from_iter((0..plan.hosts.len()).map(quorate_sim::address));

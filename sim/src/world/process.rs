@@ -30,6 +30,14 @@ fn provider(state: SeedSourceState) -> Vec<SeedSource> {
 impl World {
     /// Gives a host an empty directory with a new node id.
     pub(super) fn new_directory(&mut self, host: usize) -> DirId {
+        self.rename_namesake(host);
+        let node = NodeId(self.rng.node.bits128());
+        self.add_directory(host, Recovered::fresh(node), None)
+    }
+
+    /// Renames a host that becomes a new node while another has its name, as after a clone, unless the
+    /// plan lets that mistake exceed the budget.
+    fn rename_namesake(&mut self, host: usize) {
         let name = &self.hosts[host].plan.name;
         let is_namesake = |other: &Host| {
             other.plan.index != host
@@ -43,8 +51,6 @@ impl World {
         {
             self.hosts[host].plan.name = Some(format!("m{}", self.disks.iter().count()));
         }
-        let node = NodeId(self.rng.node.bits128());
-        self.add_directory(host, Recovered::fresh(node), None)
     }
 
     /// Starts a host, unless it has been started since `boot`, has stopped permanently, or has a
@@ -364,6 +370,8 @@ impl World {
                     Recovered::after_dissolve(node, dissolved).importing_from(importer_id, into);
                 if importer_id.is_some() {
                     self.counts.add(Count::DissolutionsForImport);
+                } else {
+                    self.rename_namesake(host);
                 }
                 self.add_directory(host, new, Some(dir));
                 self.hosts[host].merge_targets = addresses;
