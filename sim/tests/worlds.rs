@@ -754,6 +754,30 @@ fn damaged_value_is_outvoted_although_an_intact_copy_is_resynced_in_its_absence(
     }
 }
 
+#[test]
+fn damaged_copy_that_regains_its_place_as_one_of_two_may_be_disputed() {
+    let place = |names: &[&str]| {
+        let mut rules = DatabaseRules::default();
+        let servers = names.iter().map(|it| PlacementRule::Server((*it).to_owned()));
+        rules.settings.placements = servers.collect();
+        DatabaseRequest::Configure(rules, false).sent_to(0, 0)
+    };
+    let script = vec![
+        at(5_000, Action::Crash { hosts: 0b100, power: false, down: 6_000_000_000 }),
+        at(5_500, place(&["n0"])),
+        at(8_000, Action::DamageCopy { host: 2, which: 4, row: Some(0) }),
+        at(8_500, place(&["n0", "n2"])),
+    ];
+    let mut plan = Plan { script, excess_ppm: 0, ..Plan::fault_free(2, 3, 45_000).with_database() };
+    let databases = plan.databases.as_mut().expect("a database");
+    databases.limits.scrub_interval = std::time::Duration::from_secs(20);
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+    assert_eq!(report.counts["values-damaged"], 1);
+    let cause = report.budget_exceeded_by.as_deref();
+    assert_eq!(cause, Some("a damaged value that could not be outvoted"));
+}
+
 /// Upgrades three hosts, and tries the new feature at each of them before and after finalizing.
 fn upgrade(plan: UpgradePlan) -> quorate_sim::Report {
     let mut script =

@@ -147,7 +147,7 @@ impl World {
         is_gone
     }
 
-    fn config_of(&self, host: usize) -> Option<&Configuration> {
+    pub(super) fn config_of(&self, host: usize) -> Option<&Configuration> {
         self.checks.config(self.disks.get(self.hosts[host].dir?).written_log.cluster?)
     }
 

@@ -65,7 +65,11 @@ impl World {
             }
             // Any copy may become the owner, and compute a write from such a row. The majority then rejects
             // a committed entry, which only an operator can resolve.
-            if UPDATED_TABLES.contains(&table) || !self.can_copies_replay(log) {
+            // A copy that has lost its place is compared with none, and may get it back as one of two.
+            if UPDATED_TABLES.contains(&table)
+                || !self.can_copies_replay(log)
+                || !self.is_placed(host, log)
+            {
                 self.allowance.allow_dispute(log);
             }
             let serial = self.counts.get(Count::ValuesDamaged);
@@ -104,6 +108,13 @@ impl World {
         // The linearizability check could not tell why a swap of the other registers failed.
         let rows = Vec::from_iter(rows.filter(|(table, key)| *table != REGISTERS || *key < 1_000));
         rows.get(row % rows.len().max(1)).copied()
+    }
+
+    /// Whether the configuration gives `host` a copy of a shard.
+    fn is_placed(&self, host: usize, log: LogId) -> bool {
+        let shard = self.config_of(host).and_then(|config| config.shard_of(log));
+        let node = self.hosts[host].dir.map(|dir| self.disks.get(dir).node);
+        shard.zip(node).is_some_and(|(it, node)| it.shard.copies.contains_key(&node))
     }
 
     /// Whether every copy of a shard has a vote of its own.
