@@ -582,29 +582,21 @@ const PATCHES: &[(&str, &str)] = &[
         "if( pCtx->isError>0 ){\n      sqlite3VdbeError(p, \"%s\", sqlite3_value_text(pOut));",
         "if( quorateRejectsPlaceholder(pCtx) ) sqlite3VdbeMemSetNull(pOut); else ",
     ),
-    // An application's limits. Test: `lowered_limits` in the client library's `comparison.py`.
+    // Test: `placeholder_never_drives_a_loop`.
+    ("u8 suppressErr;", "u8 quorateHasApp; "),
     (
-        "if( nHeight>mxHeight ){",
-        "if( quorateExceeds(pParse->db, SQLITE_LIMIT_EXPR_DEPTH, nHeight) ){
-           mxHeight = quorateApp->xLimit(SQLITE_LIMIT_EXPR_DEPTH);
+        "if( AtomicLoad(&db->u1.isInterrupted) ) goto abort_due_to_interrupt;\n#ifndef SQLITE_OMIT_PROGRESS_CALLBACK\n  /* Call",
+        "if( db->quorateHasApp && quorateHasLoopedEnough(db) ){
+           rc = SQLITE_ERROR;
+           goto abort_due_to_error;
          }",
     ),
+    // Test: `local_time_is_the_applications`.
     (
-        "mxSelect\n      ){",
-        "!quorateExceeds(pParse->db, SQLITE_LIMIT_COMPOUND_SELECT, cnt) * ",
+        "osLocaltime(&t, &sLocal) ){",
+        "(rcApplication = quorateLocaltime(t, &sLocal))>=0 ? rcApplication : ",
     ),
-    (
-        "pParse->db->aLimit[SQLITE_LIMIT_FUNCTION_ARG]",
-        "!quorateExceeds(pParse->db, SQLITE_LIMIT_FUNCTION_ARG, pList->nExpr) * ",
-    ),
-    (
-        "nPat > db->aLimit[SQLITE_LIMIT_LIKE_PATTERN_LENGTH]",
-        "quorateExceeds(db, SQLITE_LIMIT_LIKE_PATTERN_LENGTH, nPat) || ",
-    ),
-    (
-        "p->nFrame>=db->aLimit[SQLITE_LIMIT_TRIGGER_DEPTH]",
-        "quorateExceeds(db, SQLITE_LIMIT_TRIGGER_DEPTH, p->nFrame+1) || ",
-    ),
+    ("int iYearDiff;\n\n  /* Initialize the contents of sLocal", "int rcApplication; "),
     // Test: `statement_needs_only_the_actions_that_were_authorized`.
     (
         "rc = db->xAuth(db->pAuthArg, SQLITE_READ,",
@@ -620,11 +612,38 @@ const PATCHES: &[(&str, &str)] = &[
     ),
 ];
 
+/// The limits that an application can lower for its own statements.
+#[rustfmt::skip]
+const LIMITS: [&str; 8] = [
+    "LENGTH", "COLUMN", "EXPR_DEPTH", "COMPOUND_SELECT", "VDBE_OP", "FUNCTION_ARG", "LIKE_PATTERN_LENGTH",
+    "TRIGGER_DEPTH",
+];
+
+/// Replaces each `DB->aLimit[LIMIT]` by `quorateLimit(DB, LIMIT)`.
+/// Test: `lowered_limits_hold_for_their_own_client_only`.
+fn redirect_limits(source: &mut String) {
+    for limit in LIMITS {
+        let access = format!("->aLimit[SQLITE_LIMIT_{limit}]");
+        let found: Vec<usize> = source.match_indices(&access).map(|(at, _)| at).collect();
+        assert!(!found.is_empty(), "this SQLite does not check the limit {limit}");
+        for at in found.into_iter().rev() {
+            let mut before = source[..at].trim_end_matches(char::is_alphabetic);
+            while let Some(owner) = before.strip_suffix("->") {
+                before = owner.trim_end_matches(char::is_alphabetic);
+            }
+            let start = before.len();
+            let call = format!("quorateLimit({}, SQLITE_LIMIT_{limit})", &source[start..at]);
+            source.replace_range(start..at + access.len(), &call);
+        }
+    }
+}
+
 fn main() -> std::io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
     let directory = std::env::var_os("DEP_SQLITE3_INCLUDE")
         .expect("the bundled SQLite source is required; unset LIBSQLITE3_SYS_USE_PKG_CONFIG");
     let mut source = std::fs::read_to_string(PathBuf::from(directory).join("sqlite3.c"))?;
+    redirect_limits(&mut source);
     for (anchor, insertion) in PATCHES {
         let found: Vec<usize> = source.match_indices(anchor).map(|(at, _)| at).collect();
         let [at] = found[..] else { panic!("this SQLite needs a new patch in place of {anchor}") };

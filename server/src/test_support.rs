@@ -41,7 +41,7 @@ pub(crate) fn layout(count: u128, away: u128, owner: u128, copies: &[CopyStatus]
         version: ConfigVersion(7),
         servers,
         shards: vec![shard],
-        is_sender_impaired: false,
+        ..Layout::default()
     }
 }
 

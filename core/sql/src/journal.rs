@@ -49,6 +49,7 @@ impl Digest {
                     affected,
                     last_insert_rowid,
                     feed_position: _,
+                    missing: _,
                 } = result;
                 // Each execution writes its own spool, so only the content counts.
                 let spooled = spooled.as_ref().map(|spooled| spooled.digest);
@@ -57,7 +58,10 @@ impl Digest {
             comparable.collect::<Vec<_>>()
         });
         let state = state.map(|state| StateChange { total_changes: 0, ..state.clone() });
-        let bytes = quorate_codec::encode(&(results, state));
+        let mut bytes = quorate_codec::encode(&(results, state));
+        // Appended, so that a whole result has the same digest in release 0.3.
+        let missing = result.into_iter().flatten().filter_map(|it| it.missing.as_ref());
+        bytes.extend(missing.flat_map(quorate_codec::encode));
         Self(blake3::hash(&bytes).into())
     }
 }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use quorate_raft::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
 use quorate_raft::marks::sometimes;
 use quorate_raft::shards::{CopyStatus, MAIN};
+use quorate_raft::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 /// A cluster's servers and the placement of its shards, as sent to clients. Contains no secrets.
@@ -22,6 +23,9 @@ pub struct Layout {
     /// Whether the server that has sent this layout is impaired and still slow, or is cut off from its
     /// peers. Its configuration may not show that. Never set in a merged layout.
     pub is_sender_impaired: bool,
+    /// The version that all servers understand. `None` stands for the first, whose clients do not get this field.
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub cluster_version: Option<ClusterVersion>,
 }
 
 /// A server in a [`Layout`].

@@ -127,7 +127,8 @@ pub enum Reply {
     Began {
         /// The ID by which later requests refer to the transaction.
         transaction: TransactionId,
-        /// The position of a read-only transaction's snapshot, otherwise zero.
+        /// The position of a read-only transaction's snapshot. Any other transaction will see at least the
+        /// state at this position, which release 0.3 leaves at zero.
         at: Position,
         /// The results of the statements with which a read-only transaction began.
         rows: Vec<Rows>,
@@ -149,7 +150,8 @@ impl Reply {
     #[must_use]
     pub fn applied_at(&self) -> Option<Position> {
         let at = match self {
-            Self::Done { at, .. } | Self::Began { at, .. } => Some(*at),
+            Self::Done { at, .. } => Some(*at),
+            Self::Began { transaction, at, .. } => transaction.holder().and(Some(*at)),
             Self::Failed(error) => error.applied_at(),
             _ => None,
         };

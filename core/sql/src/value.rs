@@ -241,6 +241,10 @@ pub struct Rows {
     /// The end of the change feed in the state that the transaction has read or left. See
     /// [`Statements::wants_feed_position`].
     pub feed_position: Option<Box<crate::feed::FeedPosition>>,
+    /// The call that the next row needs, if the result is partial. See
+    /// [`Answers::rows_seen`](crate::application::Answers::rows_seen).
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub missing: Option<Box<crate::application::MissingCalls>>,
 }
 
 impl Rows {

@@ -4,17 +4,23 @@
 ** sqlite3_create_function() and sqlite3_db_config() cannot do that. They expire all statements, reach the
 ** schema's expressions and our own SQL, and a replaced built-in function never comes back.
 */
+#include <time.h>
+
 typedef struct QuorateApplication {
   int isRefused;
   int hasPlaceholders;
+  int aLimit[SQLITE_N_LIMIT];
+  i64 nSpareLoops;
   int (*xFind)(const char *zName, int nArg, int hasOwn, u32 *pFlags, int *pIsAggregate);
   void (*xUses)(int eKind, const char *zName);
-  int (*xLimit)(int eLimit);
+  int (*xUtcOffset)(i64 iTime, i64 *pOffset);
   void (*xAction)(int, const char*, const char*, const char*, const char*);
   void (*xScalar)(sqlite3_context*, int, sqlite3_value**);
   void (*xStep)(sqlite3_context*, int, sqlite3_value**);
   void (*xFinal)(sqlite3_context*);
 } QuorateApplication;
+
+_Static_assert(SQLITE_N_LIMIT==15, "change LIMIT_COUNT in ffi/application.rs");
 
 enum { QUORATE_SCHEMA_FUNCTION, QUORATE_COLLATION, QUORATE_MODULE };
 /* The P5 of an OP_IsNull that jumps only in a run with placeholders. */
@@ -30,12 +36,14 @@ u64 quorate_enter(sqlite3 *db, QuorateApplication *p, u8 disabled){
   u64 removed = db->flags & ((disabled & 1 ? SQLITE_DqsDML : 0) | (disabled & 2 ? SQLITE_DqsDDL : 0)
     | (disabled & 4 ? SQLITE_EnableTrigger : 0) | (disabled & 8 ? SQLITE_EnableView : 0));
   db->flags ^= removed;
+  db->quorateHasApp = 1;
   quorateApp = p;
   return removed;
 }
 
 void quorate_leave(sqlite3 *db, u64 removed){
   db->flags |= removed;
+  db->quorateHasApp = 0;
   quorateApp = 0;
 }
 
@@ -50,11 +58,29 @@ static void quorateUses(sqlite3 *db, int eKind, const char *zName){
   if( quorateIsCompiling(db) ) quorateApp->xUses(eKind, zName);
 }
 
-/* Whether n exceeds a limit that the application has lowered, while its own statement is compiled or run.
-** sqlite3_limit() would also apply to the schema, which might then fail to load. */
-static int quorateExceeds(sqlite3 *db, int eLimit, int n){
-  return quorateApp && (db->pParse ? quorateIsCompiling(db) : db->nVdbeExec==1)
-      && n>quorateApp->xLimit(eLimit);
+/* The value of a limit. The application's holds only while its own statement is compiled or run. With
+** sqlite3_limit() it would also apply to the schema, which might then fail to load, and to our hook. */
+static int quorateLimit(sqlite3 *db, int eLimit){
+  int n = db->aLimit[eLimit];
+  if( !db->quorateHasApp || !quorateApp || quorateApp->aLimit[eLimit]>=n || db->pPreUpdate ) return n;
+  return (db->pParse ? quorateIsCompiling(db) : db->nVdbeExec==1) ? quorateApp->aLimit[eLimit] : n;
+}
+
+/* Counts an iteration of a loop, and returns whether the run must end. Each one before the first placeholder
+** pays for a few after it. That leaves room for a batch of calls, but not for a loop that a placeholder has
+** made endless. */
+static int quorateHasLoopedEnough(sqlite3 *db){
+  if( !quorateApp || db->nVdbeExec!=1 ) return 0;
+  quorateApp->nSpareLoops += quorateApp->hasPlaceholders ? -1 : 16;
+  return quorateApp->nSpareLoops<0;
+}
+
+/* Like osLocaltime(), in the application's time zone. Returns -1 if the application has none. */
+static int quorateLocaltime(time_t t, struct tm *pTm){
+  i64 offset = 0;
+  int rc = quorateApp ? quorateApp->xUtcOffset(t, &offset) : -1;
+  t += offset;
+  return rc ? rc : gmtime_r(&t, pTm)==0;
 }
 
 static int quorateIsOwn(const FuncDef *p){
@@ -103,38 +129,6 @@ static FuncDef *quorateFindFunction(sqlite3 *db, const char *zName, int nArg, Fu
   p->pNext = v->pQuorateFunctions;
   v->pQuorateFunctions = p;
   return p;
-}
-
-static int quorateIsAmong(int iReg, int iFirst, int n){ return iReg>=iFirst && iReg<iFirst+n; }
-
-/* Whether the result of a running call reaches a condition, an aggregate or another of the application's
-** functions, rather than only a row. This follows the result through the instructions after the call. */
-int quorate_is_result_examined(sqlite3_context *pCtx){
-  const Vdbe *v = pCtx->pVdbe;
-  int i, iReg;
-  if( v==0 ) return 1; /* The end of an aggregate. */
-  iReg = v->aOp[pCtx->iOp].p3;
-  for(i=pCtx->iOp+1; i<v->nOp; i++){
-    const Op *p = &v->aOp[i];
-    const u8 kind = sqlite3OpcodeProperty[p->opcode];
-    if( p->opcode==OP_ResultRow || p->opcode==OP_MakeRecord ){
-      if( quorateIsAmong(iReg, p->p1, p->p2) ) return 0;
-    }else if( p->opcode==OP_Copy || p->opcode==OP_SCopy ){
-      if( quorateIsAmong(iReg, p->p1, p->p3+1) ) iReg += p->p2 - p->p1;
-    }else if( p->opcode==OP_AggStep || p->opcode==OP_AggStep1 ){
-      if( quorateIsAmong(iReg, p->p2, p->p5) ) return 1;
-    }else if( p->opcode==OP_Function ){
-      if( !quorateIsAmong(iReg, p->p2, p->p4.pCtx->argc) ) continue;
-      if( !quorateIsOwn(p->p4.pCtx->pFunc) ) return 1;
-      iReg = p->p3;
-    }else if( ((kind & OPFLG_IN1) && p->p1==iReg) || ((kind & OPFLG_IN2) && p->p2==iReg)
-           || ((kind & OPFLG_IN3) && p->p3==iReg) ){
-      if( (kind & OPFLG_JUMP) && p->p5!=QUORATE_IF_PLACEHOLDERS ) return 1;
-      if( kind & OPFLG_OUT2 ) iReg = p->p2;
-      if( kind & OPFLG_OUT3 ) iReg = p->p3;
-    }
-  }
-  return 1;
 }
 
 /* Whether one of our functions may have failed because an argument is a placeholder. */

@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_client::wire;
 use quorate_client::wire::{HELLO_BYTES_MAX, Hello, MessageReader, REQUEST_BYTES_MAX, WireError};
+use quorate_core::ClusterVersion;
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{DuplicateRequestId, Service, ToClient, ToServer};
@@ -109,6 +110,7 @@ pub(super) async fn serve(
     let bytes_max = if may_query { REQUEST_BYTES_MAX } else { SMALL_BYTES_MAX };
     let incoming = incoming.switch_to::<ToServer>(bytes_max);
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
+    connection.understood = hello.versions.newest;
     wire::frame(&client::greeting(process), &mut connection.out);
     let _client_guard = app.client_metrics.track_connection();
     connection.run(incoming, writer, stop_rx).await
@@ -141,6 +143,8 @@ async fn with_close_timeout(write: impl Future<Output = io::Result<()>>) -> io::
 struct ClientConnection {
     app: App,
     principal: Principal,
+    /// The newest cluster version whose messages the client can read.
+    understood: ClusterVersion,
     layouts: LayoutReceiver,
     service: Service,
     progress: ProgressRelay,
@@ -167,6 +171,7 @@ impl ClientConnection {
         Self {
             app,
             principal,
+            understood: ClusterVersion::NEWEST,
             layouts,
             service: Service::default(),
             progress: ProgressRelay::new(),
@@ -208,7 +213,11 @@ impl ClientConnection {
                     if !self.reauthorize(&mut writer).await? {
                         return Ok(());
                     }
-                    newest.write_since(&self.sent, &self.principal, &mut self.out);
+                    newest.write_since(
+                        &self.sent,
+                        (&self.principal, self.understood),
+                        &mut self.out,
+                    );
                     self.sent = newest;
                 }
             }

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_client::wire;
 use quorate_core::client::{Layout, LayoutChanges, ToClient};
 use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ShardRef};
-use quorate_core::layout;
+use quorate_core::{ClusterVersion, layout};
 use quorate_io::runtime;
 use quorate_io::runtime::Handle;
 use tokio::sync::watch;
@@ -27,14 +27,28 @@ pub(super) struct LayoutVersion {
 }
 
 impl LayoutVersion {
-    /// Appends the frames that take `principal` from the version `sent` to this one.
-    pub(super) fn write_since(&self, sent: &Self, principal: &Principal, out: &mut BytesMut) {
+    /// Appends the frames that take a client from the version `sent` to this one. `understood` is the newest
+    /// cluster version that it has announced.
+    pub(super) fn write_since(
+        &self,
+        sent: &Self,
+        (principal, understood): (&Principal, ClusterVersion),
+        out: &mut BytesMut,
+    ) {
+        let is_current = understood >= ClusterVersion::SAFE_DEFAULTS;
+        let for_client = |layout: Layout| match is_current {
+            true => layout,
+            false => Layout { cluster_version: None, ..layout },
+        };
         let Some(config) = self.current.configuration.as_deref() else { return };
         let visible = principal.visibility(Some(config));
         let whole = || {
             let shards = config.shards().filter(|it| visible.includes(it.database_name));
             let mut frame = BytesMut::new();
-            wire::frame(&ToClient::Layout(self.with_shards(config, shards)), &mut frame);
+            wire::frame(
+                &ToClient::Layout(for_client(self.with_shards(config, shards))),
+                &mut frame,
+            );
             frame.freeze()
         };
         match changed_databases(principal, &sent.current, &self.current) {
@@ -42,10 +56,11 @@ impl LayoutVersion {
                 let layout =
                     self.with_shards(config, databases.iter().flat_map(|it| config.shards_of(it)));
                 if !databases.is_empty() || sent.without_shards.get() != Some(&layout) {
+                    let layout = for_client(layout);
                     wire::frame(&ToClient::LayoutChanges(LayoutChanges { databases, layout }), out);
                 }
             }
-            None if matches!(visible, Visibility::All) => {
+            None if is_current && matches!(visible, Visibility::All) => {
                 out.extend_from_slice(self.whole.get_or_init(whole))
             }
             None => out.extend_from_slice(&whole()),
@@ -76,6 +91,8 @@ impl LayoutVersion {
         let rest = self.without_shards.get_or_init(|| {
             let mut rest =
                 Layout { is_sender_impaired: *is_impaired, ..layout::without_shards(config) };
+            rest.cluster_version =
+                Some(config.cluster_version).filter(|it| *it >= ClusterVersion::SAFE_DEFAULTS);
             let own = &self.loopback;
             if own.client.is_some() {
                 for server in &mut rest.servers {

@@ -3,7 +3,7 @@
 //! A server never waits for a client, so it cannot call an application's function. A statement instead
 //! carries the [`Answers`] that are known so far, and runs as one [`Pass`]. If it has needed others, the
 //! server undoes it and returns those [`Call`]s. The client computes them and sends the statement again.
-//! Only a pass without a missing answer counts.
+//! Only a pass without a missing answer counts. The client sees to it that all passes read one state.
 //!
 //! The answers are part of the statement, so a journal repeats it exactly. Followers receive rows, and
 //! never need the functions.
@@ -110,6 +110,15 @@ pub struct Function {
 impl Function {
     /// The flag `SQLITE_DETERMINISTIC`: equal arguments always give the same result.
     pub const DETERMINISTIC: u32 = 0x800;
+    /// The function that SQLite's `localtime` and `utc` ask for the application's time zone, if it is defined.
+    /// It takes a Unix time, and returns the number of seconds by which the zone is then ahead of UTC.
+    pub const UTC_OFFSET: &str = "quorate_utc_offset";
+
+    /// Whether it may be called more or less often than on a file, and in another order.
+    #[must_use]
+    pub fn is_deterministic(&self) -> bool {
+        self.flags & Self::DETERMINISTIC != 0
+    }
 }
 
 /// An argument or the result of a function.
@@ -171,6 +180,12 @@ pub struct Answers {
     pub seed: [u8; 16],
     /// The result of each occurrence of a call. A deterministic function has one for all.
     pub results: BTreeMap<CallKey, Vec<Operand>>,
+    /// For a query that is read row by row: the number of rows that earlier passes have returned, and that this
+    /// one leaves out. It returns the rows before a missing call with effects as a
+    /// [partial result](crate::Rows::missing), because the application may never ask for more. Needs
+    /// [`SAFE_DEFAULTS`](quorate_raft::version::ClusterVersion::SAFE_DEFAULTS).
+    #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
+    pub rows_seen: Option<u64>,
 }
 
 /// One call of an [authorizer](https://www.sqlite.org/c3ref/set_authorizer.html).

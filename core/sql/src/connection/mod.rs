@@ -89,6 +89,11 @@ impl Connection {
         (self.state.changes, self.state.total_changes) = (changes, total);
     }
 
+    /// Sets the values of the pragmas back to those of an earlier [state](Self::state).
+    pub fn set_settings(&mut self, settings: u32) {
+        self.state.settings = settings;
+    }
+
     /// Sets the functions and options with which later statements are compiled.
     pub fn set_application(&mut self, application: Option<Arc<Application>>) {
         self.state.application = application;

@@ -24,8 +24,8 @@ fn effective_mode(cx: &TransactionContext, op: &Op) -> TransactionMode {
     }
 }
 
-fn began(transaction: TransactionId) -> Reply {
-    Reply::Began { transaction, at: Position::ZERO, rows: Vec::new() }
+fn began(cx: &TransactionContext, transaction: TransactionId) -> Reply {
+    Reply::Began { transaction, at: cx.copy.position(), rows: Vec::new() }
 }
 
 impl Transactions {
@@ -77,7 +77,7 @@ impl Transactions {
             // The response to an earlier attempt has not reached the client.
             Some((id, open)) if open.running.is_none() => {
                 open.idle_since = cx.now;
-                began(*id)
+                began(cx, *id)
             }
             // The earlier attempt has not finished. This makes the sender try again shortly.
             Some(_) => Reply::Failed(RequestError::NotOwner { owner: None }),
@@ -142,7 +142,7 @@ impl Transactions {
             open.idle_since = cx.now;
         }
         let predecessors = self.pending_predecessors(id);
-        self.respond(request.id, Response { predecessors, ..began(id).into() });
+        self.respond(request.id, Response { predecessors, ..began(cx, id).into() });
     }
 
     /// Records that the client knows the transaction's id.

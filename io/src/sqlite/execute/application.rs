@@ -7,9 +7,10 @@ use std::sync::{Arc, LazyLock};
 
 use quorate_core::engine::{InputSource, SqlLimits};
 use quorate_core::sql::application::{
-    Action, Answers, Application, Callbacks, Definitions, Function, Operand, Pass, Stop,
+    Action, Answers, Application, Callbacks, Definitions, Function, MissingCalls, Operand, Pass,
+    Stop,
 };
-use quorate_core::sql::{ConnectionState, Inputs, SqlError, SqlErrorKind, Statement};
+use quorate_core::sql::{ConnectionState, Inputs, SqlError, SqlErrorKind, Statement, Value};
 use rusqlite::{Connection, ffi};
 
 use super::settings::{Setting, Settings};
@@ -23,6 +24,9 @@ const DEFINITIONS_MAX: usize = 2_000;
 const ACTION_BYTES_MAX: usize = 4 << 20;
 /// The size of the largest additions that [`CacheKeys`] keeps in memory between requests, in bytes.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
+
+/// More than any time zone is ahead of UTC, in seconds. SQLite adds an offset without checking for an overflow.
+const UTC_OFFSET_MAX: i64 = 2 * 86_400;
 
 /// Keeps a statement apart in the statement cache from the same text with other additions. Its key is the
 /// text behind a comment, which has a hash of the additions that clients cannot guess.
@@ -183,9 +187,17 @@ impl ApplicationScope {
             .filter(|(_, it)| !(has_own && it.is_fallback))
     }
 
-    /// The value to which the application has lowered the limit with this number.
-    pub(crate) fn limit(&self, number: i32) -> Option<i32> {
-        self.application.as_ref()?.limits.get(&number).copied()
+    /// The values to which the application has lowered SQLite's limits, by their numbers.
+    pub(crate) fn limits<const COUNT: usize>(&self) -> [i32; COUNT] {
+        /// The least length that SQLite itself accepts.
+        const LENGTH_MIN: i32 = 30;
+        let mut limits = [i32::MAX; COUNT];
+        for (number, value) in self.application.iter().flat_map(|it| &it.limits) {
+            let place = usize::try_from(*number).ok().and_then(|at| limits.get_mut(at));
+            let least = if *number == ffi::SQLITE_LIMIT_LENGTH { LENGTH_MIN } else { 0 };
+            place.into_iter().for_each(|it| *it = least.max(*value));
+        }
+        limits
     }
 
     /// The flags that give `function` the restrictions of the client's `trusted_schema`.
@@ -235,21 +247,39 @@ impl ApplicationScope {
         }
     }
 
-    /// Adds a row of arguments to the call `id` with [`Pass::add_row`]. Refuses the statement if
-    /// the arguments are too large.
+    fn function(&self, index: usize) -> Result<&Function, Stop> {
+        self.definitions().functions.get(index).ok_or(Stop::Enough)
+    }
+
+    /// Refuses the statement if a call of `function` has ended the run for good.
+    fn explain(&self, function: &Function, stop: Stop) {
+        let name = &function.name;
+        let message = match stop {
+            Stop::Enough => return,
+            Stop::TooLarge => format!(
+                "the arguments of the program's function {name} exceed {} bytes",
+                Pass::ARGUMENT_BYTES_MAX
+            ),
+            Stop::Interleaved(aggregate) => format!(
+                "the program's function {name} cannot be called between the steps of its aggregate {} on a \
+                 Quorate database. Declare those that have no effects deterministic, in the program or with \
+                 `deterministic = NAME` in the pointer file",
+                self.function(aggregate).map_or("", |it| &it.name)
+            ),
+        };
+        self.refuse(SqlErrorKind::Unsupported, 0, message);
+    }
+
+    /// Adds a row of arguments to the call `id` of the function at `index` with [`Pass::add_row`].
     pub(crate) fn add_row(
         &self,
         id: usize,
-        function: usize,
+        index: usize,
         row: Result<Vec<Operand>, Stop>,
     ) -> Result<(), Stop> {
-        row.and_then(|row| self.pass().add_row(id, function, &row)).inspect_err(|_| {
-            let name = self.definitions().functions.get(function).map_or("", |it| &it.name);
-            let limit = Pass::ARGUMENT_BYTES_MAX;
-            let message =
-                format!("the arguments of the program's function {name} exceed {limit} bytes");
-            self.refuse(SqlErrorKind::Unsupported, 0, message);
-        })
+        let function = self.function(index)?;
+        let added = row.and_then(|row| self.pass().add_row(id, (index, function), &row));
+        added.inspect_err(|stop| self.explain(function, *stop))
     }
 
     /// Closes the call `id` of the function at `index` with [`Pass::finish`]. Returns its result,
@@ -260,14 +290,31 @@ impl ApplicationScope {
         index: usize,
         width: u16,
     ) -> Result<Option<&Operand>, Stop> {
-        let function = self.definitions().functions.get(index).ok_or(Stop::Enough)?;
-        self.pass().finish(id, (index, function), width, self.answers())
+        let function = self.function(index)?;
+        let finished = self.pass().finish(id, function, width, self.answers());
+        finished.inspect_err(|stop| self.explain(function, *stop))
     }
 
-    /// Notes that the placeholder that `function` has just returned will reach a condition or
-    /// another call. See [`Pass::examine_placeholder`].
-    pub(crate) fn examine_placeholder(&self, function: usize) {
-        self.pass().examine_placeholder(function);
+    /// Calls [`Function::UTC_OFFSET`] as `id`, if the application has it. Its placeholder is 0.
+    pub(crate) fn utc_offset(&self, id: usize, time: i64) -> Option<Result<i64, Stop>> {
+        let index = self.definitions().find(Function::UTC_OFFSET.as_bytes(), Some(1))?;
+        let row = vec![Operand { value: Value::Integer(time), subtype: 0 }];
+        let answer = self.add_row(id, index, Ok(row)).and_then(|()| self.finish(id, index, 1));
+        Some(answer.map(|answer| match answer.map(|it| &it.value) {
+            Some(Value::Integer(offset)) => (*offset).clamp(-UTC_OFFSET_MAX, UTC_OFFSET_MAX),
+            _ => 0,
+        }))
+    }
+
+    /// The number of rows to leave out, if the application takes [partial results](Answers::rows_seen).
+    pub(super) fn rows_seen(&self) -> Option<u64> {
+        self.answers()?.rows_seen
+    }
+
+    /// Takes the call at which a partial result ends, if the run has ended at one.
+    pub(super) fn take_pause(&self) -> Option<MissingCalls> {
+        self.rows_seen()?;
+        self.pass.borrow_mut().take_if(|pass| pass.is_paused())?.into_missing()
     }
 
     /// Closes the call `id`, whose result is not needed.

@@ -232,9 +232,24 @@ impl StatementCache {
         // changed.
         let mut header = None;
         let mut rows = RowCollector::new(budget, self.spooler.as_ref());
+        let scope = self.application.as_deref();
+        let is_query = statement.readonly();
+        let mut seen = scope.and_then(ApplicationScope::rows_seen).unwrap_or(0);
+        let mut missing = None;
         let mut cursor = statement.raw_query();
-        while let Some(row) = cursor.next().map_err(|error| self.map_error(&error))? {
-            if self.application.as_ref().is_some_and(|scope| scope.has_placeholders()) {
+        loop {
+            let row = match cursor.next() {
+                Ok(Some(row)) => row,
+                Ok(None) => break,
+                Err(error) => {
+                    let has_rows = is_query && header.is_some();
+                    let pause = if has_rows { scope.and_then(|it| it.take_pause()) } else { None };
+                    missing = Some(Box::new(pause.ok_or_else(|| self.map_error(&error))?));
+                    break;
+                }
+            };
+            if seen > 0 || scope.is_some_and(ApplicationScope::has_placeholders) {
+                seen = seen.saturating_sub(1);
                 continue;
             }
             let width = header.get_or_insert_with(|| columns(row.as_ref())).len();
@@ -250,7 +265,7 @@ impl StatementCache {
         // Some functions return NULL instead of reporting that they were refused memory.
         take_refusal().map_or(Ok(()), |refusal| Err(ExecError::Sql(refusal)))?;
         let columns = header.unwrap_or_else(|| columns(statement));
-        rows.finish(columns)
+        Ok(Rows { missing, ..rows.finish(columns)? })
     }
 }
 

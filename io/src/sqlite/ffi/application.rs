@@ -14,14 +14,20 @@ type Context = *mut ffi::sqlite3_context;
 type Arguments = *mut *mut ffi::sqlite3_value;
 type Name = *const c_char;
 
+/// SQLite's number of limits. `application.h` asserts it.
+const LIMIT_COUNT: usize = 15;
+
 /// `QuorateApplication`, followed by the scope.
 #[repr(C)]
 struct Hooks<'a> {
     is_refused: Cell<c_int>,
     has_placeholders: Cell<c_int>,
+    limits: [c_int; LIMIT_COUNT],
+    /// Only SQLite uses it.
+    spare_loops: Cell<i64>,
     find: unsafe extern "C" fn(Name, c_int, c_int, &mut u32, &mut c_int) -> c_int,
     uses: unsafe extern "C" fn(c_int, Name),
-    limit: extern "C" fn(c_int) -> c_int,
+    utc_offset: extern "C" fn(i64, &mut i64) -> c_int,
     action: unsafe extern "C" fn(c_int, Name, Name, Name, Name),
     scalar: unsafe extern "C" fn(Context, c_int, Arguments),
     step: unsafe extern "C" fn(Context, c_int, Arguments),
@@ -32,7 +38,6 @@ struct Hooks<'a> {
 unsafe extern "C" {
     fn quorate_enter(db: *mut ffi::sqlite3, hooks: *const c_void, disabled: u8) -> u64;
     fn quorate_leave(db: *mut ffi::sqlite3, removed: u64);
-    fn quorate_is_result_examined(context: Context) -> c_int;
     safe fn quorate_application() -> *const c_void;
     safe fn quorate_is_final_wanted() -> c_int;
 }
@@ -54,9 +59,11 @@ pub(crate) fn within<T>(
     let hooks = Hooks {
         is_refused,
         has_placeholders,
+        limits: scope.limits(),
+        spare_loops: Cell::new(0),
         find,
         uses,
-        limit,
+        utc_offset,
         action,
         scalar,
         step,
@@ -107,8 +114,10 @@ unsafe extern "C" fn uses(kind: c_int, name: Name) {
     with_scope(|scope| scope.check_use(kind, &unsafe { CStr::from_ptr(name) }.to_string_lossy()));
 }
 
-extern "C" fn limit(number: c_int) -> c_int {
-    with_scope(|scope| scope.limit(number)).flatten().unwrap_or(c_int::MAX)
+/// Returns 0 if it has set `offset`, 1 if the run must end, and -1 if the application has no time zone.
+extern "C" fn utc_offset(time: i64, offset: &mut i64) -> c_int {
+    let found = with_scope(|scope| scope.utc_offset(SCALAR, time)).flatten();
+    found.map_or(-1, |found| found.map(|it| *offset = it).is_err().into())
 }
 
 unsafe extern "C" fn action(
@@ -252,13 +261,7 @@ unsafe fn finish(context: Context, id: usize) {
             }
         };
         let finished = with_scope(|scope| {
-            scope.finish(id, function, width).map(|answer| match answer {
-                Some(answer) => set_result(answer),
-                None if quorate_is_result_examined(context) != 0 => {
-                    scope.examine_placeholder(function)
-                }
-                None => {}
-            })
+            scope.finish(id, function, width).map(|answer| answer.map(set_result))
         });
         if !matches!(finished, Some(Ok(_))) {
             stop(context);

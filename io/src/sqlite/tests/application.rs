@@ -10,16 +10,18 @@ use quorate_core::sql::{ConnectionState, Statement};
 use super::*;
 use crate::sqlite::files::open::{ConnectionRole, connect};
 
-/// `lower` returns 7 and `rows` the size of its group. `same` returns its argument.
+/// `lower` returns 7 and `rows` the size of its group. `same` returns its argument, and so does `effect`, which is
+/// not deterministic. The time zone is nine hours ahead.
 fn definitions() -> Definitions {
     let function = |name: &str| Function {
         name: name.to_owned(),
         arity: None,
-        flags: Function::DETERMINISTIC,
+        flags: if name == "effect" { 0 } else { Function::DETERMINISTIC },
         is_aggregate: name == "rows",
         is_fallback: name == "upper",
     };
-    let functions = ["lower", "upper", "same", "rows"].map(function).to_vec();
+    let functions = ["lower", "upper", "same", "rows", "effect", Function::UTC_OFFSET];
+    let functions = functions.map(function).to_vec();
     Definitions { functions, collations: vec!["rtrim".into()], modules: vec!["json_each".into()] }
 }
 
@@ -45,6 +47,7 @@ fn converge(sql: &str, mut send: impl FnMut(Work) -> SqlResult) -> Result<Vec<Va
             let value = match (call.name.as_str(), call.rows().unwrap()) {
                 ("same", rows) => rows[0][0].value.clone(),
                 ("rows", rows) => int(rows.len().try_into().unwrap()),
+                (Function::UTC_OFFSET, _) => int(9 * 3600),
                 _ => int(7),
             };
             answers.results.insert(call.key(), vec![Operand { value, subtype: 0 }]);
@@ -143,6 +146,65 @@ fn placeholder_ends_neither_the_transaction_nor_the_pass() {
     }
     copies.end().unwrap();
     assert_eq!(query(&copies.follower, "SELECT count(*) FROM t"), [[int(1001)]]);
+}
+
+#[test]
+fn placeholder_never_drives_a_loop() {
+    let sum = "WITH RECURSIVE n(i, stop) AS (SELECT same(1), same(5) UNION ALL \
+               SELECT i + 1, stop FROM n WHERE stop IS NULL OR i < stop) SELECT sum(i) FROM n";
+    assert_eq!(run(&mut Copies::new(), sum).unwrap(), [int(15)]);
+}
+
+#[test]
+fn query_returns_its_new_rows_before_a_call_with_effects() {
+    let copies = Copies::new();
+    let mut reader = copies.owner.reader().unwrap();
+    let sql = "SELECT iif(value % 3, value, effect(value)) FROM generate_series(1, 7)";
+    let (mut answers, mut parts) = (Answers::default(), Vec::new());
+    for seen in [0, 2, 5] {
+        answers.rows_seen = Some(seen);
+        let callbacks = Callbacks { answers: Some(answers.clone()), authorized: None };
+        let request = request(Statement::new(sql), callbacks);
+        let rows = reader.query(&request, &default_limits()).unwrap().1.result.unwrap().remove(0);
+        for call in rows.missing.iter().flat_map(|it| &it.0) {
+            answers.results.insert(call.key(), call.rows().unwrap().remove(0));
+        }
+        parts.push((rows.rows.concat(), rows.missing.is_some()));
+    }
+    let part = |values: &[i64], is_partial| (values.iter().copied().map(int).collect(), is_partial);
+    assert_eq!(parts, [part(&[1, 2], true), part(&[3, 4, 5], true), part(&[6, 7], false)]);
+}
+
+#[test]
+fn local_time_is_the_applications() {
+    let sql = "SELECT time('2020-01-01', 'localtime'), time('2020-01-01', 'utc'), \
+               count(time(value, 'unixepoch', 'localtime')) FROM generate_series(1, 1000)";
+    let found = run(&mut Copies::new(), sql).unwrap();
+    assert_eq!(found, [text("09:00:00"), text("15:00:00"), int(1000)]);
+}
+
+#[test]
+fn lowered_limits_hold_for_their_own_client_only() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a, b, c, a_column_whose_name_is_longer_than_the_limit DEFAULT 1)",
+        "INSERT INTO t(a) VALUES(1)",
+        &format!("ALTER TABLE t ADD added DEFAULT '{}'", "x".repeat(99)),
+    ]);
+    for (number, value, sql) in [
+        (0, 0, "SELECT length(hex(zeroblob(50)))"),
+        (0, 40, "UPDATE t SET a = zeroblob(50)"),
+        (0, 30, "SELECT * FROM t"),
+        (2, 3, "SELECT * FROM t"),
+        (5, 10, "UPDATE t SET a = (SELECT count(*) FROM t, t, t, t, t, t, t, t, t, t, t, t)"),
+    ] {
+        let mut limited = Work::new(vec![Statement::new(sql)]);
+        let application = Application::new(&Definitions::default(), 0, [(number, value)].into());
+        let application = application.map(Arc::new);
+        limited.state = Some(ConnectionState { application, ..ConnectionState::default() });
+        let results = copies.batch(&[limited, Work::new(vec![Statement::new(sql)])]);
+        assert!(results[0].is_err() && results[1].is_ok(), "{sql}: {results:?}");
+    }
+    copies.finish();
 }
 
 #[test]

@@ -139,6 +139,7 @@ impl World {
         config(&mut client_config);
         let layout = Layout {
             is_sender_impaired: false,
+            cluster_version: None,
             cluster: Some(ClusterId(1)),
             version: ConfigVersion(1),
             servers: (1..=servers).map(layout_server).collect(),
