@@ -3,7 +3,7 @@
 pub(crate) mod programs;
 
 use std::ffi::{OsStr, OsString};
-use std::io::{ErrorKind, Read as _};
+use std::io::ErrorKind;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,9 +11,7 @@ use std::{env, fs};
 
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use quorate_client::pointer_file::{
-    MAP_VARIABLE, Mapping, URL_VARIABLE, is_pointer_name, write_placeholder,
-};
+use quorate_client::pointer_file::{MAP_VARIABLE, Mapping, URL_VARIABLE, is_pointer_name};
 
 use super::shell::sqlite3;
 use crate::api_client::NativeTarget;
@@ -33,6 +31,7 @@ const TLS_RESERVE: &str = "glibc.rtld.optional_static_tls=8192";
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
+  quorate run -- sqlite3 'quorate://db1,db2/shop?tls' 'SELECT count(*) FROM orders'
   echo 'database = shop' > shop.quorate
   quorate run --url quorate://db1,db2 --tls -- sqlite3 shop.quorate 'SELECT count(*) FROM orders'
   quorate run --url quorate://db1,db2 --tls --map db/production.sqlite3=shop -- bin/rails server
@@ -48,19 +47,19 @@ pub(crate) struct Run {
     /// Lead a path to DB, DB/SHARD or the database of a pointer file, whatever the program does to the
     /// file at that path. May be repeated
     #[arg(long, value_name = "PATH=DATABASE", value_parser = parse_mapping)]
-    map: Vec<Mapping>,
+    map: Vec<(PathBuf, PathBuf)>,
     #[command(flatten)]
     target: Target,
 }
 
-fn parse_mapping(text: &str) -> Result<Mapping, String> {
+fn parse_mapping(text: &str) -> Result<(PathBuf, PathBuf), String> {
     let (path, target) = text.rsplit_once('=').ok_or("expected PATH=DATABASE")?;
     let absolute = |path| std::path::absolute(path).map_err(|error| error.to_string());
     let target = match is_pointer_name(target.as_ref()) {
         true => absolute(target)?,
         false => parse_database_name(target).map(|_| target.into()).map_err(|it| it.to_string())?,
     };
-    Ok(Mapping { path: absolute(path)?, target })
+    Ok((absolute(path)?, target))
 }
 
 /// Replaces this process with the program, so it returns only an error.
@@ -69,7 +68,7 @@ pub(crate) fn run(Run { command, map, target }: &Run) -> Result<(), Failure> {
     let mut program = Command::new(&command[0]);
     let needs_cluster = target.url().is_some()
         || target.data.is_some()
-        || map.iter().any(|it| it.target.is_relative());
+        || map.iter().any(|(_, target)| target.is_relative());
     match cluster_url(target) {
         Ok(url) => _ = program.env(URL_VARIABLE, url),
         Err(failure) if needs_cluster => return Err(failure),
@@ -77,8 +76,8 @@ pub(crate) fn run(Run { command, map, target }: &Run) -> Result<(), Failure> {
         Err(_) => {}
     }
     if !map.is_empty() {
-        map.iter().for_each(|it| prepare_mapped(&it.path));
-        program.env(MAP_VARIABLE, Mapping::encode(&[map.clone(), Mapping::inherited()].concat()));
+        let all = map.iter().cloned().map(prepare_mapped).chain(Mapping::inherited());
+        program.env(MAP_VARIABLE, Mapping::encode(&Vec::from_iter(all)));
     }
     prepend(&mut program, "LD_AUDIT", directory.join(LOADER).as_ref())?;
     prepend(&mut program, "GLIBC_TUNABLES", TLS_RESERVE.as_ref())?;
@@ -114,17 +113,16 @@ fn warn_if_unreachable(name: &OsStr) {
     }
 }
 
-fn prepare_mapped(path: &Path) {
-    let mut header = [0; 15];
-    // The program may have yet to create the directory. The library then writes the file.
-    let _ = write_placeholder(path).and_then(|()| fs::File::open(path)?.read_exact(&mut header));
-    if &header == b"SQLite format 3" {
+fn prepare_mapped((path, target): (PathBuf, PathBuf)) -> Mapping {
+    let mapping = Mapping::prepare(path, target);
+    if mapping.had_database {
         eprintln!(
             "quorate: warning: {} holds a local database, which is ignored. Import it with `quorate db create \
              --from` if you have not, and move it away, so that no other program uses it",
-            path.display()
+            mapping.path.display()
         );
     }
+    mapping
 }
 
 /// The servers and credentials of `target` as one URL.

@@ -25,7 +25,7 @@ pub(crate) const NAME: &str = "sqlite3";
 pub(crate) fn run(arguments: &[OsString]) -> Result<(), Failure> {
     let (options, operands): (Vec<_>, Vec<_>) =
         arguments.iter().partition(|it| it.as_encoded_bytes().starts_with(b"-"));
-    let Some(file) = operands.first().and_then(|it| PointerFile::named(it.as_encoded_bytes()))
+    let Some(mut file) = operands.first().and_then(|it| PointerFile::named(it.as_encoded_bytes()))
     else {
         let missing = "sqlite3 is not installed, and the one of `quorate run` opens only a cluster's databases";
         let program = programs::find(NAME.as_ref()).ok_or_else(|| Failure::usage(missing))?;
