@@ -15,7 +15,8 @@ done
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 # For the client library.
 for name in valgrind libsqlite3-dev rake ruby-railties ruby-activerecord ruby-sqlite3 \
-    php-cli php-sqlite3 php-laravel-framework php-doctrine-dbal; do
+    php-cli php-sqlite3 php-laravel-framework php-doctrine-dbal \
+    default-jdk-headless libxerial-sqlite-jdbc-java libhikaricp-java unixodbc libsqliteodbc; do
     [ "$(dpkg-query -Wf '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
 done
 daemons=()

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use quorate_sql::application::Action;
 use quorate_sql::{SavepointCommand, StatementKind};
 
-use crate::connection::{Prepared, RemoteConnection};
+use crate::connection::RemoteConnection;
 use crate::error::{Error, Result, code};
 use crate::ffi::callbacks::Callback;
 use crate::hooks::Hooks;
+use crate::prepared::Prepared;
 use crate::shape::Shape;
 use crate::text::Text;
 

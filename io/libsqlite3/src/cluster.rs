@@ -7,19 +7,23 @@
 //! A child of `fork` never touches this state: its sockets, sessions and locks are the parent's.
 
 use std::pin::pin;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use quorate_client::Client;
 use quorate_client::pointer_file::Target;
+use quorate_sql::application::Application;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
 use crate::error::{Error, Result, code};
 use crate::ffi::local::LocalReader;
 use crate::ffi::process::{block_signals, fork_depth};
+use crate::functions::Additions;
 use crate::lock;
+use crate::open_queries::TRIAL_RUNS_IN_ALL;
 use crate::shape::ShapeCache;
 
 /// How often idle clients are driven, and waiting threads check for an interrupt.
@@ -83,6 +87,10 @@ pub(crate) struct Database {
     pub(crate) client: Client,
     pub(crate) local: Option<LocalReader>,
     pub(crate) shapes: Mutex<ShapeCache>,
+    /// The additions of a connection to which its program has added nothing.
+    pub(crate) plain_application: Option<Arc<Application>>,
+    /// The number of times that a new query may still [hold its snapshot](crate::open_queries) on trial.
+    pub(crate) trial_runs: AtomicU32,
 }
 
 impl Database {
@@ -104,7 +112,15 @@ impl Database {
         let client = sibling.map_or_else(|| process.runtime.block_on(connect), Ok);
         let client = client.map_err(|error| Error::new(code::CANTOPEN, error))?;
         let client = target.shard.iter().fold(client, |client, shard| client.shard(shard));
-        let database = Arc::new(Self { process, target, client, local, shapes: Mutex::default() });
+        let database = Arc::new(Self {
+            plain_application: Additions::default().with_time_zone(&target)?.map(Arc::new),
+            trial_runs: TRIAL_RUNS_IN_ALL.into(),
+            shapes: Mutex::default(),
+            process,
+            target,
+            client,
+            local,
+        });
         lock(&database.process.databases).push((Arc::clone(&database), Instant::now()));
         Ok(database)
     }

@@ -3,7 +3,7 @@
 //! It is read with ordinary queries in one transaction. The file therefore holds exactly what its user may
 //! read: neither free pages nor Quorate's own tables.
 
-use quorate_sql::Value;
+use quorate_sql::{Position, Value};
 
 use crate::connection::RemoteConnection;
 use crate::error::{Error, Result, code};
@@ -11,19 +11,26 @@ use crate::ffi::system::Scratch;
 use crate::text::quoted;
 
 const SEQUENCES: &str = "sqlite_sequence";
+/// Stands for a download among the open queries. No handle has this address.
+const ID: usize = 1;
 
-/// Returns the main database as `remote` sees it, with the same rowids.
-pub(crate) fn rebuild(remote: &mut RemoteConnection) -> Result<Scratch> {
+/// The position of the state that a download would now have, unless that is a transaction's.
+pub(crate) fn position(remote: &mut RemoteConnection) -> Result<Option<Position>> {
+    let read = remote.query("SELECT 1", Vec::new());
+    let at = remote.link.snapshot.position();
+    remote.release_snapshot_if_unused();
+    read.and(Ok(at))
+}
+
+/// Returns the main database as `remote` sees it, with the same rowids, and its [`position`].
+pub(crate) fn rebuild(remote: &mut RemoteConnection) -> Result<(Scratch, Option<Position>)> {
     let copy = Scratch::open("")?;
-    let needs_transaction = remote.sql.is_autocommit();
-    if needs_transaction {
-        remote.query("BEGIN READONLY", Vec::new())?;
-    }
+    remote.flush_blobs()?;
+    remote.hold_snapshot(ID);
     let filled = fill(&copy, remote);
-    if needs_transaction {
-        remote.roll_back();
-    }
-    filled.map(|()| copy)
+    let at = remote.link.snapshot.position();
+    remote.close_query(ID);
+    filled.map(|()| (copy, at))
 }
 
 fn fill(copy: &Scratch, remote: &mut RemoteConnection) -> Result<()> {

@@ -1,4 +1,4 @@
-//! One execution of a statement, from its first step until its result has arrived.
+//! One execution of a statement, from its first step until the last part of its result has arrived.
 //!
 //! It is a state machine, because it pauses for each of the program's [callbacks](crate::ffi::callbacks).
 //! Only the progress handler is called while a request is in flight. Before any other, the statement has
@@ -7,18 +7,20 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_sql::application::Callbacks;
+use quorate_sql::application::{Callbacks, MissingCalls};
 use quorate_sql::connection::ConnectionError;
-use quorate_sql::{RequestError, SqlError, Statement, Value};
+use quorate_sql::{RequestError, Rows, SqlError, Statement, Value};
 
 use crate::authorization::Authorization;
-use crate::connection::{Attempt, Cursor, Prepared, RemoteConnection};
+use crate::connection::{Attempt, RemoteConnection, Use};
+use crate::cursor::Cursor;
 use crate::error::{Error, Result, code};
 use crate::ffi::callbacks::{Callback, Step};
-use crate::ffi::process::current_thread;
 use crate::ffi::system::{Db, StmtPtr};
 use crate::functions::Evaluation;
 use crate::hooks::Hooks;
+use crate::nesting::{self, Nesting};
+use crate::prepared::Prepared;
 use crate::transport::BusyPolicy;
 
 /// Every statement takes this many instructions, so a progress handler with no longer a period sees each.
@@ -50,8 +52,8 @@ enum Phase {
     InFlight,
     /// The busy handler has been called.
     Busy,
-    /// This thread calls the program's functions.
-    Evaluate(libc::pthread_t),
+    /// The program's functions are called.
+    Evaluate,
 }
 
 #[derive(Default)]
@@ -62,6 +64,7 @@ pub(crate) struct Execution {
     busy: Option<(i32, Instant)>,
     schema_retries: u8,
     evaluation: Option<Box<Evaluation>>,
+    pub(crate) nesting: Nesting,
 }
 
 impl Execution {
@@ -69,9 +72,14 @@ impl Execution {
         Self { args, ..Self::default() }
     }
 
-    /// Whether it has paused for one of the program's functions, on the calling thread.
-    pub(crate) fn is_in_function(&self) -> bool {
-        matches!(self.phase, Phase::Evaluate(thread) if thread == current_thread())
+    /// Whether it needs the results of the program's functions, and another pass is to come.
+    pub(crate) fn has_passes_left(&self) -> bool {
+        self.evaluation.is_some()
+    }
+
+    /// Notes that the program has got a row.
+    pub(crate) fn count_row(&mut self) {
+        self.evaluation.iter_mut().for_each(|it| it.count_row());
     }
 
     /// Continues with the `reply` to the last callback, if there was one.
@@ -100,7 +108,7 @@ impl Execution {
                 Phase::Progressed if is_set => return Err(Error::interrupted()),
                 Phase::Busy if !is_set => return Err(RequestError::Busy.into()),
                 Phase::Progressed | Phase::Busy => (Phase::Send, None),
-                Phase::Evaluate(_) => match self.evaluate(cx)? {
+                Phase::Evaluate => match self.evaluate(cx)? {
                     None => (Phase::Send, None),
                     call => (self.phase, call),
                 },
@@ -127,26 +135,55 @@ impl Execution {
 
     fn evaluate(&mut self, cx: &mut Context<'_>) -> Result<Option<Callback>> {
         let Some(evaluation) = &mut self.evaluation else { return Ok(None) };
-        evaluation
-            .advance(cx.db, cx.remote.additions())
-            .inspect_err(|_| cx.remote.count_failure(cx.prepared))
+        let next = match self.nesting.is_disturbed {
+            true => Err(nesting::refusal()),
+            false => evaluation.advance(cx.db, cx.remote),
+        };
+        next.inspect_err(|_| cx.remote.count_failure(cx.prepared))
     }
 
     /// Returns `None` if the request is still in flight.
     fn send(&self, cx: &mut Context<'_>) -> Result<Option<Attempt>> {
-        let writes = !cx.prepared.is_read_only();
-        if writes {
+        let Some(sql) = cx.prepared.remote_sql() else {
+            cx.remote.sql.set_last_insert_rowid(cx.db.last_insert_rowid());
+            return Ok(Some(Ok(Rows::default())));
+        };
+        if !cx.prepared.is_read_only() {
             cx.hooks.check_write()?;
+            if cx.hooks.traces_statements() && self.evaluation.is_none() {
+                cx.remote.check_no_triggers(cx.prepared)?;
+            }
         }
         let answers = self.evaluation.as_ref().map(|it| it.answers().clone());
         let authorized = cx.authorization.keys();
         let callbacks = (answers.is_some() || authorized.is_some())
             .then(|| Arc::new(Callbacks { answers, authorized }));
-        let request =
-            Statement { callbacks, ..Statement::with(cx.prepared.remote_sql(), self.args.clone()) };
+        let request = Statement { callbacks, ..Statement::with(sql, self.args.clone()) };
         cx.remote.link.waited = self.busy.map(|(_, since)| since.elapsed());
-        let pauses = cx.hooks.progress.map(|_| cx.id);
-        cx.remote.start(request, writes, cx.db.last_insert_rowid(), pauses)
+        if self.evaluation.is_some()
+            && cx.prepared.usage() == Use::Write
+            && let Err(error) = cx.remote.keep_lock(cx.id.address())
+        {
+            return Ok(Some(Err(error)));
+        }
+        let pauses = cx.hooks.progress.is_some();
+        cx.remote.start((cx.id, cx.prepared), request, cx.db.last_insert_rowid(), pauses)
+    }
+
+    /// Takes the calls that a pass has lacked.
+    fn add_calls(&mut self, cx: &mut Context<'_>, calls: MissingCalls) -> Result<()> {
+        self.phase = Phase::Evaluate;
+        if let Some(evaluation) = &mut self.evaluation {
+            return evaluation.add(calls);
+        }
+        let usage = cx.prepared.usage();
+        if usage == Use::Query {
+            cx.remote.hold_snapshot_for(cx.id.address(), cx.prepared)?;
+        }
+        let is_by_rows =
+            matches!(usage, Use::Query | Use::Constant) && cx.remote.link.has_partial_results();
+        self.evaluation = Some(Box::new(Evaluation::new(calls, is_by_rows)));
+        Ok(())
     }
 
     /// Returns the statement's rows, or else the way to another attempt.
@@ -158,8 +195,8 @@ impl Execution {
         use ConnectionError::Request;
         Ok(Err(match (attempt, cx.remote.link.busy) {
             (Err(Request(RequestError::Sql(SqlError { missing: Some(calls), .. }))), _) => {
-                self.evaluation.get_or_insert_with(|| Box::new(Evaluation::new())).add(*calls)?;
-                (Phase::Evaluate(current_thread()), None)
+                self.add_calls(cx, *calls)?;
+                (Phase::Evaluate, None)
             }
             (Err(Request(RequestError::Sql(SqlError { code: code::SCHEMA, .. }))), _)
                 if self.schema_retries < SCHEMA_RETRIES_MAX =>
@@ -176,9 +213,20 @@ impl Execution {
                 self.busy = Some((calls.saturating_add(1), since));
                 (Phase::Busy, Some(Callback::Busy(hook, calls)))
             }
-            (attempt, _) => {
+            (mut attempt, _) => {
+                match attempt.as_mut().ok().and_then(|rows| rows.missing.take()) {
+                    Some(calls) => self.add_calls(cx, *calls)?,
+                    None => self.evaluation = None,
+                }
                 cx.db.set_last_insert_rowid(cx.remote.sql.state().last_insert_rowid);
-                return cx.remote.conclude(cx.prepared, attempt).map(Ok);
+                let cursor = cx.remote.conclude((cx.id, cx.prepared), attempt);
+                // The commit of a failed statement keeps what `OR FAIL` keeps.
+                let committed = cx.remote.release_lock(cx.id.address());
+                if committed.is_err() && cursor.is_ok() {
+                    let state = cx.remote.sql.state();
+                    cx.remote.sql.set_changes(0, state.total_changes - state.changes);
+                }
+                return cursor.and_then(|cursor| committed.and(Ok(Ok(cursor))));
             }
         }))
     }

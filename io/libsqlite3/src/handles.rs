@@ -16,7 +16,8 @@ use quorate_sql::lexer::{Token, Tokens};
 use quorate_sql::limits::SQLITE_LIMITS;
 
 use crate::authorization::Authorization;
-use crate::connection::{Cursor, Prepared, RemoteConnection};
+use crate::connection::RemoteConnection;
+use crate::cursor::Cursor;
 use crate::error::{Error, Result, code};
 use crate::execution::{Context, Execution};
 use crate::ffi::callbacks::{Callback, Step, event};
@@ -24,8 +25,10 @@ use crate::ffi::system::{
     Db, FileName, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OUTCOME, Stmt, StmtPtr,
 };
 use crate::hooks::Hooks;
+use crate::nesting::{self, Inner};
+use crate::prepared::Prepared;
 use crate::shape::{Label, Shape};
-use crate::text;
+use crate::text::{self, Text};
 
 /// A remote connection with its statements.
 pub(crate) struct Handles {
@@ -38,7 +41,9 @@ pub(crate) struct Handles {
     /// Whether `sqlite3_close_v2` waits for the statements to be finalized.
     pub(crate) is_closing: bool,
     statements: BTreeMap<StmtPtr, Statement>,
-    /// The statements that have called a function in their current run, and some that have ended since.
+    /// The texts that `sqlite3_table_column_metadata` has last returned.
+    pub(crate) column_texts: [Option<Text>; 2],
+    /// The statements that have more passes to come.
     callers: BTreeSet<StmtPtr>,
 }
 
@@ -48,8 +53,9 @@ struct Statement {
     row: Option<Stmt>,
     /// Present while the statement is on a row.
     cursor: Option<Cursor>,
-    /// Present while it has paused for a callback.
+    /// Present while it has paused for a callback, or has returned only a part of its rows.
     execution: Option<Execution>,
+    awaits_reply: bool,
     authorization: Authorization,
     /// The time of its first step, if it is being profiled.
     started: Option<Instant>,
@@ -68,6 +74,7 @@ impl Handles {
             file_name,
             is_closing: false,
             statements: BTreeMap::new(),
+            column_texts: [None, None],
             callers: BTreeSet::new(),
         }
     }
@@ -88,23 +95,26 @@ impl Handles {
         Ok(())
     }
 
-    /// Fails if one of the program's functions runs a statement that [it may not](Prepared::may_contain).
-    fn check_nesting(&mut self, id: StmtPtr) -> Result<()> {
-        if self.callers.is_empty() {
-            return Ok(());
+    /// Fails if one of the program's functions does something that its statement [could notice](nesting). That is
+    /// the statement `id`, or else `access`.
+    pub(crate) fn check_nesting(&mut self, id: Option<StmtPtr>, access: Inner<'_>) -> Result<()> {
+        let mut outcome = Ok(());
+        for outer in self.callers.iter().filter(|it| Some(**it) != id) {
+            let Some(mut execution) =
+                self.statements.get_mut(outer).and_then(|it| it.execution.take())
+            else {
+                continue;
+            };
+            let Statement { prepared, awaits_reply, .. } = &self.statements[outer];
+            let inner = id.and_then(|id| self.statements.get(&id));
+            let inner = inner.map_or(access, |it| Inner::Statement(&it.prepared));
+            match execution.nesting.admits(&mut self.remote, (prepared, *awaits_reply), inner) {
+                Ok(false) if *awaits_reply => outcome = Err(nesting::refusal()),
+                checked => outcome = outcome.and(checked.map(drop)),
+            }
+            self.statements.entry(*outer).and_modify(|it| it.execution = Some(execution));
         }
-        let all = &self.statements;
-        self.callers.retain(|it| all.get(it).is_some_and(|it| it.execution.is_some()));
-        let forbids = |outer: &Statement| {
-            outer.execution.as_ref().is_some_and(Execution::is_in_function)
-                && all.get(&id).is_some_and(|inner| !outer.prepared.may_contain(&inner.prepared))
-        };
-        match self.callers.iter().any(|it| *it != id && forbids(&all[it])) {
-            true => Err(Error::unsupported(
-                "running this statement inside one of the program's functions",
-            )),
-            false => Ok(()),
-        }
+        outcome
     }
 
     /// Prepares one statement. Returns `None` if `sql` has only comments and semicolons.
@@ -135,6 +145,7 @@ impl Handles {
                 row,
                 cursor,
                 execution,
+                awaits_reply: false,
                 authorization,
                 started,
                 exec_row,
@@ -163,26 +174,34 @@ impl Handles {
     ) -> Option<Step<(i32, Option<Callback>)>> {
         // A request that is in flight notices an interrupt itself, and knows what has become of it.
         let may_run = if self.remote.is_in_flight(id) { Ok(()) } else { self.check_interrupt() };
-        let may_run = if reply.is_none() { may_run.and(self.check_nesting(id)) } else { may_run };
-        let statement = self.statements.get_mut(&id)?;
-        let outcome = match may_run
-            .and_then(|()| statement.advance(&self.db, &mut self.remote, &self.hooks, reply))
+        let is_new = |it: &Statement| it.cursor.is_none() && it.execution.is_none();
+        let may_run = match !self.callers.is_empty() && self.statements.get(&id).is_some_and(is_new)
         {
-            Ok(Step::Call(callback)) => {
-                self.callers.extend(matches!(callback, Callback::Function(_)).then_some(id));
-                return Some(Step::Call(callback));
-            }
+            true => may_run.and_then(|()| self.check_nesting(Some(id), Inner::Read)),
+            false => may_run,
+        };
+        let statement = self.statements.get_mut(&id)?;
+        let outcome = may_run
+            .and_then(|()| statement.advance(&self.db, &mut self.remote, &self.hooks, reply));
+        match statement.execution.as_ref().is_some_and(Execution::has_passes_left) {
+            true => self.callers.insert(id),
+            false => self.callers.remove(&id),
+        };
+        let outcome = match outcome {
+            Ok(Step::Call(callback)) => return Some(Step::Call(callback)),
             Ok(Step::Done(true)) => {
                 return Some(Step::Done((code::ROW, self.hooks.trace(event::ROW, id.address()))));
             }
             outcome => outcome.map(drop),
         };
+        self.callers.remove(&id);
         let event = statement.stop(&mut self.remote, &self.hooks);
         Some(Step::Done((statement.stand_in.finish(outcome), event)))
     }
 
     /// Ends a statement's run before its stand-in is reset or finalized. Returns the event to trace.
     pub(crate) fn stop(&mut self, id: StmtPtr) -> Option<Callback> {
+        self.callers.remove(&id);
         self.statements.get_mut(&id)?.stop(&mut self.remote, &self.hooks)
     }
 
@@ -200,6 +219,12 @@ impl Handles {
 
     pub(crate) fn prepared(&self, id: StmtPtr) -> Option<&Prepared> {
         self.statements.get(&id).map(|it| &it.prepared)
+    }
+
+    /// The number of times that the statement's columns have changed.
+    pub(crate) fn recompilations(&mut self, id: StmtPtr, resets: bool) -> Option<i32> {
+        let count = &mut self.statements.get_mut(&id)?.prepared.recompilations;
+        Some(if resets { std::mem::take(count) } else { *count })
     }
 
     /// The statement's current columns.
@@ -238,28 +263,39 @@ impl Statement {
         db: &Db,
         remote: &mut RemoteConnection,
         hooks: &Hooks,
-        reply: Option<i32>,
+        mut reply: Option<i32>,
     ) -> Result<Step<bool>> {
-        if self.execution.is_some() != reply.is_some() {
+        if std::mem::take(&mut self.awaits_reply) != reply.is_some() {
             return Err(Error::in_doubt());
         }
-        let cursor = match &mut self.cursor {
-            Some(cursor) => cursor,
-            None => {
-                let mut execution = self.execution.take().map_or_else(|| self.begin(hooks), Ok)?;
-                let Self { prepared, authorization, stand_in, .. } = self;
-                let mut cx =
-                    Context { id: stand_in.as_ptr(), db, remote, hooks, prepared, authorization };
-                match execution.advance(&mut cx, reply)? {
-                    Step::Done(cursor) => self.cursor.insert(cursor),
-                    Step::Call(callback) => {
-                        self.execution = Some(execution);
-                        return Ok(Step::Call(callback));
+        let values = loop {
+            if let (Some(cursor), None) = (&mut self.cursor, reply) {
+                match (cursor.next(&remote.link)?, &mut self.execution) {
+                    (Some(values), execution) => {
+                        execution.iter_mut().for_each(Execution::count_row);
+                        break values;
                     }
+                    (None, None) => return Ok(Step::Done(false)),
+                    (None, Some(_)) => {}
                 }
             }
+            let execution = match self.execution.take() {
+                Some(execution) => execution,
+                None => self.begin(hooks)?,
+            };
+            let Self { prepared, authorization, stand_in, .. } = self;
+            let mut cx =
+                Context { id: stand_in.as_ptr(), db, remote, hooks, prepared, authorization };
+            let execution = self.execution.insert(execution);
+            match execution.advance(&mut cx, reply.take())? {
+                Step::Done(cursor) => self.cursor = Some(cursor),
+                Step::Call(callback) => {
+                    self.awaits_reply = true;
+                    return Ok(Step::Call(callback));
+                }
+            }
+            self.execution.take_if(|it| !it.has_passes_left());
         };
-        let Some(values) = cursor.next(&remote.link)? else { return Ok(Step::Done(false)) };
         let row = match self.row.take().filter(|row| row.width() == values.len()) {
             Some(row) => row,
             None => db.prepare(&format!("SELECT {}", vec!["?"; values.len()].join(",")))?,
@@ -278,11 +314,16 @@ impl Statement {
 
     fn stop(&mut self, remote: &mut RemoteConnection, hooks: &Hooks) -> Option<Callback> {
         let id = self.stand_in.as_ptr();
-        if self.execution.take().is_some() {
+        let (execution, cursor) = (self.execution.take(), self.cursor.take());
+        self.awaits_reply = false;
+        if execution.is_some() {
             remote.interrupt(Some(id));
+            // No pass has counted, so there is nothing to commit.
+            let _ = remote.release_lock(id.address());
         }
-        if let (Some(_), Some(row)) = (self.cursor.take(), &self.row) {
-            row.reset();
+        if execution.is_some() || cursor.is_some() {
+            self.row.iter().for_each(|row| _ = row.reset());
+            remote.close_query(id.address());
         }
         hooks.trace_end(id, &self.prepared.sql, self.started.take()?.elapsed())
     }

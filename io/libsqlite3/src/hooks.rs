@@ -48,6 +48,10 @@ impl Hooks {
         self.tracer_of(event::STATEMENT).map(current).or(legacy)
     }
 
+    pub(crate) fn traces_statements(&self) -> bool {
+        self.legacy_tracer.is_some() || self.tracer_of(event::STATEMENT).is_some()
+    }
+
     pub(crate) fn is_profiling(&self) -> bool {
         self.legacy_profiler.is_some() || self.tracer_of(event::PROFILE).is_some()
     }

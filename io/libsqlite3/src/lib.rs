@@ -11,6 +11,7 @@
 //! | `handles` | The real SQLite handles that stand in for a remote connection and its statements |
 //! | `execution` | Takes one statement through the program's authorizer, handlers and functions |
 //! | `connection` | Describes and runs statements, through `quorate_sql`'s `Connection` |
+//! | `transaction`, `open_queries` | Keep the lock and the snapshot for as long as a file would |
 //! | `transport` | Sends one request and blocks until it is answered or interrupted |
 //! | `cluster` | The failover clients that the connections of a process share |
 #![deny(unsafe_code)]
@@ -19,18 +20,26 @@ mod authorization;
 mod blob;
 mod cluster;
 mod connection;
+mod cursor;
 mod download;
 mod error;
 mod execution;
 mod ffi;
+mod footprint;
 mod functions;
 mod handles;
 mod hooks;
+mod metadata;
+mod nesting;
+mod open_queries;
+mod prepared;
 mod schema_edit;
+mod settings;
 mod shape;
 mod snapshot;
 mod special;
 mod text;
+mod transaction;
 mod transport;
 
 /// Locks a mutex, ignoring poisoning.

@@ -40,10 +40,7 @@ pub(crate) fn apply(remote: &mut RemoteConnection, edits: &[Vec<Value>]) -> Resu
         {
             let (column, definition) = changed_column(old, new).ok_or_else(refusal)?;
             let (table, column) = (quoted(table), quoted(&column));
-            remote.query(
-                &format!("ALTER TABLE main.{table} ALTER COLUMN {column} TO {definition}"),
-                Vec::new(),
-            )?;
+            alter_column(remote, &table, &column, definition)?;
         }
         _ => return Err(refusal()),
     }
@@ -52,8 +49,32 @@ pub(crate) fn apply(remote: &mut RemoteConnection, edits: &[Vec<Value>]) -> Resu
     Ok(())
 }
 
+/// `ALTER COLUMN` converts the values to a new type, whereas an edit of a file's schema leaves them as they are.
+fn alter_column(
+    remote: &mut RemoteConnection,
+    table: &str,
+    column: &str,
+    definition: &str,
+) -> Result<()> {
+    let types =
+        format!("SELECT typeof({column}), count(*) FROM main.{table} GROUP BY 1 ORDER BY 1");
+    let alter = format!("ALTER TABLE main.{table} ALTER COLUMN {column} TO {definition}");
+    let mut run = |sql: &str| remote.rows(sql, Vec::new());
+    run("SAVEPOINT quorate_edit")?;
+    let mut altered =
+        run(&types).and_then(|before| Ok(run(&alter).and_then(|_| run(&types))? == before));
+    if altered == Ok(false) {
+        altered =
+            Err(Error::unsupported("an edit of sqlite_schema that would convert existing values"));
+    }
+    let undone = if altered.is_err() { run("ROLLBACK TO quorate_edit").map(drop) } else { Ok(()) };
+    altered.and(undone.and_then(|()| run("RELEASE quorate_edit")).map(drop))
+}
+
 /// The words outside parentheses, and the closing one that has no partner, with their positions.
-fn outermost<'w, 's>(words: &'w [Lexeme<'s>]) -> impl Iterator<Item = (usize, &'w Lexeme<'s>)> {
+pub(crate) fn outermost<'w, 's>(
+    words: &'w [Lexeme<'s>],
+) -> impl Iterator<Item = (usize, &'w Lexeme<'s>)> {
     let mut depth = 0;
     words.iter().enumerate().filter(move |(_, word)| {
         let is_outside = depth == 0;
@@ -64,7 +85,7 @@ fn outermost<'w, 's>(words: &'w [Lexeme<'s>]) -> impl Iterator<Item = (usize, &'
 }
 
 /// The first word and the extent of each column and constraint in a `CREATE TABLE`.
-fn elements(sql: &str) -> Option<Vec<(String, Range<usize>)>> {
+pub(crate) fn elements(sql: &str) -> Option<Vec<(String, Range<usize>)>> {
     let words = lexemes(sql);
     let list = &words[words.iter().position(|word| word.token == Token::Other('('))? + 1..];
     let mut start = 0;

@@ -3,7 +3,8 @@
 //! The cache is only a hint. Parameters follow from the text, and each result brings its own columns.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::{Arc, OnceLock};
 
 use quorate_sql::application::Application;
 use quorate_sql::{Column, Description};
@@ -17,6 +18,8 @@ const ITEM_BYTES: usize = 256;
 
 /// The parameters and result columns of a statement.
 pub(crate) struct Shape {
+    /// The text that is sent to the server.
+    pub(crate) sql: Box<str>,
     pub(crate) description: Description,
     pub(crate) columns: Vec<Column>,
     /// The texts about each column, by [`Label`].
@@ -25,6 +28,12 @@ pub(crate) struct Shape {
     pub(crate) application: Option<Arc<Application>>,
     /// Whether it was described for an authorizer.
     pub(crate) has_actions: bool,
+    /// Whether it reads the main database, once another statement has run while it was [open](crate::open_queries).
+    pub(crate) holds_snapshot: OnceLock<bool>,
+    /// Whether that has happened, and it does.
+    pub(crate) has_stayed_open: AtomicBool,
+    /// The number of times that it has held its snapshot before that.
+    pub(crate) trial_runs: AtomicU32,
 }
 
 /// A text about a result column. The last three are its origin.
@@ -39,6 +48,7 @@ pub(crate) enum Label {
 
 impl Shape {
     pub(crate) fn new(
+        sql: &str,
         description: Description,
         columns: Vec<Column>,
         application: Option<Arc<Application>>,
@@ -51,7 +61,18 @@ impl Shape {
                 .map(|it| it.map(|it| Text::new(it)))
         };
         let labels = columns.iter().enumerate().map(label).collect();
-        Arc::new(Self { description, columns, labels, application, has_actions })
+        let (sql, (holds_snapshot, has_stayed_open, trial_runs)) = (sql.into(), Default::default());
+        Arc::new(Self {
+            sql,
+            description,
+            columns,
+            labels,
+            application,
+            has_actions,
+            holds_snapshot,
+            has_stayed_open,
+            trial_runs,
+        })
     }
 }
 
@@ -71,7 +92,7 @@ impl ShapeCache {
         if self.shapes.insert(sql.into(), Arc::clone(shape)).is_none() {
             let Description { parameters, actions, .. } = &shape.description;
             let items = 1 + shape.columns.len() + parameters.len() + actions.len();
-            self.bytes += sql.len() + items * ITEM_BYTES;
+            self.bytes += 2 * sql.len() + items * ITEM_BYTES;
         }
         if self.bytes > CACHE_BYTES_MAX {
             self.clear();

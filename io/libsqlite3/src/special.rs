@@ -1,26 +1,22 @@
 //! The statements that the library carries out itself, because they concern this process or its connection.
 //!
-//! Each is replaced by a query, so that the server still evaluates its expressions and parameters.
+//! One that has expressions or parameters is replaced by a query, so that the server still evaluates those.
 
-use quorate_sql::application::Action;
-use quorate_sql::lexer::{Lexeme, Token, lexemes};
+use quorate_sql::application::{Action, Definitions};
+use quorate_sql::lexer::{Lexeme, Token, Tokens, lexemes};
 use quorate_sql::{Column, Description, Rows, Value};
 
-use crate::authorization::PRAGMA;
+use crate::authorization::{FUNCTION, PRAGMA, SELECT};
 use crate::connection::RemoteConnection;
+use crate::cursor::Cursor;
 use crate::error::{Error, Result, code};
 use crate::ffi::system::Scratch;
+use crate::settings::SETTINGS;
 use crate::transport::BusyPolicy;
 use crate::{download, schema_edit};
 
-/// The settings that a server accepts and ignores. An empty database keeps their values, so that they read
-/// back as on a file.
-#[rustfmt::skip]
-const SETTINGS: [&str; 15] = [
-    "analysis_limit", "automatic_index", "busy_timeout", "cache_size", "cache_spill", "cell_size_check",
-    "checkpoint_fullfsync", "fullfsync", "journal_size_limit", "soft_heap_limit", "synchronous",
-    "temp_store", "threads", "wal_autocheckpoint", "writable_schema",
-];
+/// The functions that return a counter of the connection.
+pub(crate) const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", "total_changes"];
 
 pub(crate) enum Special {
     /// One of [`SETTINGS`], with the value to assign.
@@ -28,6 +24,10 @@ pub(crate) enum Special {
     /// `PRAGMA schema_version = N`, with which a program publishes an edit of the schema.
     SchemaVersion,
     DatabaseList,
+    /// A query of a pragma's table, with one that adds what only this process knows.
+    PragmaTable(String),
+    /// A query of only these [`COUNTERS`].
+    Counters(Vec<usize>),
     /// With the query for the file's name.
     VacuumInto(String),
     /// With the query for the edits.
@@ -35,17 +35,20 @@ pub(crate) enum Special {
 }
 
 impl Special {
-    pub(crate) fn parse(sql: &str, settings: &Settings) -> Result<Option<Self>> {
+    pub(crate) fn parse(sql: &str, remote: &RemoteConnection) -> Result<Option<Self>> {
         let first = quorate_sql::lexer::first_word(sql);
         let is = |word: &str| first.eq_ignore_ascii_case(word);
-        if !(is("pragma") || is("vacuum") || is("update") && settings.is_schema_writable) {
+        if is("select") {
+            return Ok(Self::select(sql, remote));
+        }
+        if !(is("pragma") || is("vacuum") || is("update") && remote.settings.is_schema_writable) {
             return Ok(None);
         }
         let mut words = lexemes(sql);
         words.retain(|word| word.token != Token::Semicolon);
         let rest = words.get(1..).unwrap_or_default();
         Ok(match rest {
-            _ if is("pragma") => return Self::pragma(without_main(rest), settings),
+            _ if is("pragma") => return Self::pragma(without_main(rest), remote),
             _ if is("update") => schema_edit::query(sql, without_main(rest)).map(Self::SchemaEdit),
             _ => {
                 let into = rest.get(usize::from(rest.first().is_some_and(|it| it.names("main"))));
@@ -55,7 +58,46 @@ impl Special {
         })
     }
 
-    fn pragma(words: &[Lexeme<'_>], settings: &Settings) -> Result<Option<Self>> {
+    fn select(sql: &str, remote: &RemoteConnection) -> Option<Self> {
+        let mut tokens = Tokens(sql).filter(|it| !matches!(it, Token::Space | Token::Semicolon));
+        if tokens.nth(1).is_some_and(|it| COUNTERS.iter().any(|name| it.is(name))) {
+            let definitions = remote.additions().definitions();
+            let is_own = |at: &usize| definitions.find(COUNTERS[*at].as_bytes(), Some(0)).is_none();
+            let mut words = lexemes(sql);
+            words.retain(|word| word.token != Token::Semicolon);
+            return counters(&words[1..]).filter(|all| all.iter().all(is_own)).map(Self::Counters);
+        }
+        let mut tables = sql.contains("pragma_").then(|| pragma_tables(sql))?;
+        let name = tables.next().filter(|first| tables.all(|it| it == *first))?;
+        let literal = |text: &str| format!("'{}'", text.replace('\'', "''"));
+        let definition = match name.as_str() {
+            "database_list" => {
+                let path = literal(&remote.file.path.to_string_lossy());
+                format!("seq, name, iif(seq, file, {path}) AS file FROM main.pragma_{name}")
+            }
+            "module_list" => {
+                let modules = remote.additions().definitions().modules.iter();
+                let own = modules.map(|it| format!(" UNION SELECT {}", literal(it)));
+                format!("name FROM main.pragma_{name}{}", String::from_iter(own))
+            }
+            _ => return None,
+        };
+        let query = sql.trim_start_matches(|it: char| it == ';' || it.is_whitespace());
+        Some(Self::PragmaTable(format!("WITH pragma_{name} AS (SELECT {definition}) {query}")))
+    }
+
+    fn pragma(words: &[Lexeme<'_>], remote: &RemoteConnection) -> Result<Option<Self>> {
+        // A setting applies to the connection, or to one schema of which the keeper has its own.
+        let words = match words {
+            [schema, dot, name, ..]
+                if dot.token == Token::Other('.')
+                    && schema.names("temp")
+                    && SETTINGS.iter().any(|it| name.names(it)) =>
+            {
+                &words[2..]
+            }
+            _ => words,
+        };
         let Some((name, rest)) = words.split_first() else { return Ok(None) };
         let value = rest.get(1..).map(|it| {
             String::from_iter(
@@ -64,24 +106,33 @@ impl Special {
         });
         Ok(match name.name().to_ascii_lowercase().as_str() {
             name if SETTINGS.contains(&name) => Some(Self::Setting(name.to_owned(), value)),
-            "schema_version" if value.is_some() && settings.is_schema_writable => {
+            "schema_version" if value.is_some() && remote.settings.is_schema_writable => {
                 Some(Self::SchemaVersion)
             }
             "database_list" => Some(Self::DatabaseList),
-            // It belongs to one of a server's connections, and would miss changes.
-            "data_version" => return Err(Error::unsupported("PRAGMA data_version")),
-            _ => None,
+            "locking_mode" if value.is_some_and(|it| it.eq_ignore_ascii_case("exclusive")) => {
+                return Err(Error::unsupported(
+                    "keeping other connections out with locking_mode = EXCLUSIVE",
+                ));
+            }
+            name => return check_pragma(name, remote).and(Ok(None)),
         })
     }
 
-    /// The statement to send instead of the program's.
-    pub(crate) fn query(&self) -> &str {
+    /// The statement to send instead of the program's, if it needs a server.
+    pub(crate) fn query(&self) -> Option<&str> {
         match self {
-            // A connection answers this without a request.
-            Self::Setting(..) | Self::SchemaVersion => "PRAGMA foreign_keys",
-            Self::DatabaseList => "PRAGMA database_list",
-            Self::VacuumInto(query) | Self::SchemaEdit(query) => query,
+            Self::Setting(..) | Self::SchemaVersion | Self::Counters(_) => None,
+            Self::DatabaseList => Some("PRAGMA database_list"),
+            Self::PragmaTable(query) | Self::VacuumInto(query) | Self::SchemaEdit(query) => {
+                Some(query)
+            }
         }
+    }
+
+    /// Whether the result of that is the program's.
+    pub(crate) fn is_query(&self) -> bool {
+        matches!(self, Self::PragmaTable(_))
     }
 
     /// Turns the description of the query into that of the program's statement.
@@ -98,7 +149,12 @@ impl Special {
             names: [first, second, None, None].map(|it| it.map(str::to_owned)),
         };
         match self {
-            Self::DatabaseList => return Ok(()),
+            Self::DatabaseList | Self::PragmaTable(_) => return Ok(()),
+            Self::Counters(all) => {
+                let calls = all.iter().map(|at| action(FUNCTION, None, Some(COUNTERS[*at])));
+                description.actions =
+                    [action(SELECT, None, None)].into_iter().chain(calls).collect();
+            }
             Self::Setting(name, value) => {
                 description.actions = vec![action(PRAGMA, Some(name), value.as_deref())]
             }
@@ -115,7 +171,9 @@ impl Special {
         description.origins.clear();
         *columns = match self {
             // A pragma takes effect when it is compiled, so not on the database that keeps the settings.
-            Self::Setting(..) => Scratch::open(":memory:")?.prepare(sql)?.columns(),
+            Self::Setting(..) | Self::Counters(_) => {
+                Scratch::open(":memory:")?.prepare(sql)?.columns()
+            }
             _ => Vec::new(),
         };
         Ok(())
@@ -128,10 +186,10 @@ impl Special {
         remote: &mut RemoteConnection,
         result: Rows,
     ) -> Result<Vec<Vec<Value>>> {
-        let mut rows = remote.cursor(result).collect(&remote.link)?;
+        let mut rows = Cursor::new(&remote.link, result).collect(&remote.link)?;
         match self {
             Self::Setting(name, value) => {
-                rows = remote.settings.run(sql)?;
+                rows = remote.settings.run(sql, name, value.as_deref())?;
                 if let ("busy_timeout", Some(Value::Integer(timeout))) =
                     (name.as_str(), rows.iter_mut().flatten().next())
                 {
@@ -141,7 +199,14 @@ impl Special {
                 }
                 return Ok(rows);
             }
+            Self::Counters(all) => {
+                let state = remote.sql.state();
+                let values = [state.last_insert_rowid, state.changes, state.total_changes];
+                return Ok(vec![all.iter().map(|at| Value::Integer(values[*at])).collect()]);
+            }
+            Self::PragmaTable(_) => return Ok(rows),
             Self::DatabaseList => {
+                remote.release_snapshot_if_unused();
                 if let Some(file) = rows.first_mut().and_then(|main| main.get_mut(2)) {
                     *file =
                         Value::RawText(remote.file.path.as_os_str().as_encoded_bytes().to_vec());
@@ -150,11 +215,11 @@ impl Special {
             }
             // The edit has already made all connections reload the schema.
             Self::SchemaVersion => {}
-            Self::VacuumInto(_) if !remote.sql.is_autocommit() => {
+            Self::VacuumInto(_) if !remote.is_autocommit() => {
                 return Err(Error::new(code::ERROR, "cannot VACUUM from within a transaction"));
             }
             Self::VacuumInto(_) => {
-                _ = download::rebuild(remote)?.query("VACUUM INTO ?", &rows.concat())?
+                _ = download::rebuild(remote)?.0.query("VACUUM INTO ?", &rows.concat())?
             }
             Self::SchemaEdit(_) => schema_edit::apply(remote, &rows)?,
         }
@@ -169,20 +234,55 @@ fn without_main<'w, 's>(words: &'w [Lexeme<'s>]) -> &'w [Lexeme<'s>] {
     }
 }
 
-/// A connection's values of [`SETTINGS`].
-#[derive(Default)]
-pub(crate) struct Settings {
-    keeper: Option<Scratch>,
-    is_schema_writable: bool,
+/// The names of the counters that a query calls, if it does nothing else. Drivers prepare such a query once, and
+/// do not expect it to fail.
+fn counters(words: &[Lexeme<'_>]) -> Option<Vec<usize>> {
+    let counter = |column: &[Lexeme<'_>]| {
+        let [name, open, close, alias @ ..] = column else { return None };
+        let is_call = (open.token, close.token) == (Token::Other('('), Token::Other(')'));
+        let is_alias = alias.is_empty()
+            || matches!(alias, [word, name] if word.token.is("as") && name.is_name());
+        COUNTERS.iter().position(|it| is_call && is_alias && name.token.is(it))
+    };
+    words.split(|word| word.token == Token::Other(',')).map(counter).collect()
 }
 
-impl Settings {
-    fn run(&mut self, pragma: &str) -> Result<Vec<Vec<Value>>> {
-        let keeper = self.keeper.take().map_or_else(|| Scratch::open(":memory:"), Ok)?;
-        let keeper = self.keeper.insert(keeper);
-        let rows = keeper.query(pragma, &[])?;
-        self.is_schema_writable =
-            keeper.query("PRAGMA writable_schema", &[])? == [[Value::Integer(1)]];
-        Ok(rows)
-    }
+/// Fails if the pragma `name` would show the server's state instead of this connection's.
+fn check_pragma(name: &str, remote: &RemoteConnection) -> Result<()> {
+    let Definitions { functions, collations, modules } = remote.additions().definitions();
+    let lacking = match name {
+        // It belongs to one of a server's connections, and would miss changes.
+        "data_version" => "",
+        "function_list" if !functions.is_empty() => " in a program that has defined functions",
+        "collation_list" if !collations.is_empty() => " in a program that has defined collations",
+        "module_list" if !modules.is_empty() => " in a program that has defined modules",
+        _ => return Ok(()),
+    };
+    Err(Error::unsupported(&format!("PRAGMA {name}{lacking}")))
+}
+
+/// Fails if `sql` names the table of a pragma that the library answers or refuses.
+pub(crate) fn check_pragma_tables(sql: &str, remote: &RemoteConnection) -> Result<()> {
+    pragma_tables(sql).try_for_each(|name| {
+        match SETTINGS.contains(&&*name) || name == "database_list" {
+            true => {
+                Err(Error::unsupported(&format!("this use of pragma_{name} (use PRAGMA {name})")))
+            }
+            false => check_pragma(&name, remote),
+        }
+    })
+}
+
+/// The pragmas whose tables `sql` names.
+fn pragma_tables(sql: &str) -> impl Iterator<Item = String> {
+    const PREFIX: &str = "pragma_";
+    Tokens(sql).filter_map(|token| {
+        let name = match token {
+            Token::Word(name) => name,
+            Token::Quoted(name) if !name.starts_with('\'') => name.get(1..name.len() - 1)?,
+            _ => return None,
+        };
+        let (start, rest) = name.split_at_checked(PREFIX.len())?;
+        start.eq_ignore_ascii_case(PREFIX).then(|| rest.to_ascii_lowercase())
+    })
 }

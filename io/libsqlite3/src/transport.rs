@@ -17,7 +17,7 @@ use quorate_sql::{
 use crate::cluster::Database;
 use crate::error::{READONLY_MESSAGE, Result, code};
 use crate::ffi::callbacks::{BusyHandler, Hook};
-use crate::snapshot::Snapshot;
+use crate::snapshot::{Intent, Snapshot};
 
 /// How long a request stays queued for the lock between two calls of a busy handler. One that never did would
 /// get the lock only at a moment when no other is queued for it.
@@ -86,6 +86,7 @@ impl Link {
         if self.database.is_inherited() {
             self.database = Database::open(self.database.target.clone())?;
             self.has_inherited_transaction = true;
+            self.snapshot.disown();
         }
         Ok(&self.database)
     }
@@ -93,6 +94,15 @@ impl Link {
     /// The client that has carried the last request.
     pub(crate) fn last_database(&self) -> &Arc<Database> {
         &self.database
+    }
+
+    /// Whether all servers can return the [rows before a call](quorate_sql::application::Answers::rows_seen).
+    pub(crate) fn has_partial_results(&self) -> bool {
+        self.database.client.layout().cluster_version.is_some()
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_read_only
     }
 
     pub(crate) fn should_stop(&self) -> bool {
@@ -138,14 +148,39 @@ impl Link {
         })
         .await;
         response.unwrap_or_else(|| {
-            let interrupted = SqlError::new(SqlErrorKind::Timeout, code::INTERRUPT, "interrupted");
             Response::from(match op {
                 Op::Write => RequestError::Unconfirmed("the write was interrupted".to_owned()),
                 Op::Step(..) => RequestError::lost(Loss::aborted("a statement was interrupted")),
-                _ => interrupted.into(),
+                _ => interrupted(),
             })
         })
     }
+
+    /// Sends a request to a server.
+    pub(crate) async fn request(&self, op: &Op, mut statements: Statements) -> Response {
+        // A local read does without this, because it leaves a query with `localtime` to the servers.
+        if let Some(state) = statements.state.as_mut().filter(|it| it.application.is_none()) {
+            state.application.clone_from(&self.database.plain_application);
+        }
+        // Boxed, because the futures of a connection would otherwise each hold and copy this large one.
+        let mut response = Box::pin(self.send_once(op, statements.clone())).await;
+        // Only the shared client has seen the dropped database, and it has now forgotten that.
+        if op.consistency() == Some(Consistency::AsConfigured)
+            && let Some(RequestError::StaleToken { .. }) = response.reply.error()
+        {
+            response = Box::pin(self.send_once(op, statements)).await;
+        }
+        if let Some(local) = &self.database.local
+            && let Some(seen) = Observation::of(op, &response)
+        {
+            local.observe(seen);
+        }
+        response
+    }
+}
+
+pub(crate) fn interrupted() -> RequestError {
+    SqlError::new(SqlErrorKind::Timeout, code::INTERRUPT, "interrupted").into()
 }
 
 impl Transport for Link {
@@ -173,10 +208,16 @@ impl Transport for Link {
         };
         statements.waited_ms =
             self.waited.unwrap_or_default().as_millis().try_into().unwrap_or(u32::MAX);
+        let intent = self.snapshot.intent;
+        if intent == Intent::Held && matches!(op, Op::Read(_)) {
+            statements.refuses_stale = false;
+            return Box::pin(self.read_held(statements)).await;
+        }
         // A local read uses this machine's clock, instead of the time that all passes must share.
         let has_answers =
             |it: &Statement| it.callbacks.as_ref().is_some_and(|it| it.answers.is_some());
         if let (Some(local), Op::Read(level)) = (&self.database.local, &op)
+            && intent != Intent::Keep
             && !statements.statements().iter().any(has_answers)
             && let Some(response) = local.read(*level, &statements)
         {
@@ -190,19 +231,16 @@ impl Transport for Link {
         {
             *level = Consistency::Linearizable;
         }
-        // Boxed, because the futures of a connection would otherwise each hold and copy this large one.
-        let mut response = Box::pin(self.send_once(&op, statements.clone())).await;
-        // Only the shared client has seen the dropped database, and it has now forgotten that.
-        if op.consistency() == Some(Consistency::AsConfigured)
-            && let Some(RequestError::StaleToken { .. }) = response.reply.error()
-        {
-            response = Box::pin(self.send_once(&op, statements)).await;
-        }
-        if let Some(local) = &self.database.local
-            && let Some(seen) = Observation::of(&op, &response)
-        {
-            local.observe(seen);
-        }
+        let held = match (&op, intent) {
+            (Op::Read(level), Intent::Keep) => {
+                Box::pin(self.read_and_hold(*level, statements.clone())).await
+            }
+            _ => None,
+        };
+        let response = match held {
+            Some(response) => response,
+            None => Box::pin(self.request(&op, statements)).await,
+        };
         self.snapshot.observe(&op, &response.reply);
         response
     }

@@ -14,7 +14,7 @@ def sql(text):
     with closing(sqlite3.connect(sys.argv[1], isolation_level=None, timeout=60)) as db:
         db.execute("PRAGMA foreign_keys = ON")
         db.execute("PRAGMA legacy_alter_table = OFF")
-        db.create_function("twice", 1, lambda n: 2 * n)
+        db.create_function("twice", 1, lambda n: 2 * n, deterministic=True)
         rows = db.execute(text).fetchall()
         return rows[0][0] if rows else None
 

@@ -3,6 +3,8 @@
 use std::ffi::{c_char, c_int, c_uint};
 use std::ptr::null_mut;
 
+use quorate_sql::Position;
+
 use super::Opaque;
 use super::definitions::name8;
 use super::process::{is_remote, with_db};
@@ -11,7 +13,9 @@ use super::unsupported::refuse;
 use crate::download;
 use crate::error::{Error, Result, code};
 use crate::handles::Handles;
+use crate::nesting::Inner;
 use crate::text::Text;
+use crate::transaction::Access;
 
 type Handle = super::child::Child<Backup>;
 type Name = *const c_char;
@@ -22,8 +26,8 @@ struct Backup {
     to_schema: Text,
     /// The system's backup, or null. It keeps its source open.
     inner: Opaque,
-    /// The remote connection's number of writes at the time of the download.
-    writes: Option<u64>,
+    /// The remote connection's number of writes at the time of the download, and the position of that.
+    downloaded: Option<(u64, Option<Position>)>,
     error: Option<Error>,
 }
 
@@ -41,16 +45,35 @@ impl Backup {
         }
     }
 
-    /// Downloads the database, unless the last download has all writes of the connection.
-    fn refresh(&mut self, Handles { remote, .. }: &mut Handles) -> Result<()> {
-        if remote.has_uncommitted_writes() {
+    /// Gets ready for a step of so many `pages`, and returns the number to copy.
+    ///
+    /// SQLite restarts a backup when another connection writes, so that it has the state of its last step. Each restart
+    /// would cost a download, so that is done only once, in what would have been the last step, which then copies all.
+    fn refresh(&mut self, handles: &mut Handles, pages: c_int) -> Result<c_int> {
+        handles.check_nesting(None, Inner::Read)?;
+        let remote = &mut handles.remote;
+        if remote.transaction.access >= Access::Write {
             return Err(quorate_sql::RequestError::Busy.into());
         }
-        if self.writes != Some(remote.writes()) && self.error.is_none() {
-            self.error = download::rebuild(remote).and_then(|source| self.restart(&source)).err();
-            self.writes = Some(remote.writes());
+        self.error.clone().map_or(Ok(()), Err)?;
+        let mut pages = pages;
+        if let Some((_, at)) = self.downloaded.filter(|(writes, _)| *writes == remote.writes) {
+            // SAFETY: the backup is open, because it has a download.
+            let remaining =
+                unsafe { system!(sqlite3_backup_remaining(self.inner => Opaque) -> c_int) };
+            if (0..remaining).contains(&pages)
+                || remaining == 0
+                || download::position(remote)? == at
+            {
+                return Ok(pages);
+            }
+            pages = -1;
         }
-        self.error.clone().map_or(Ok(()), Err)
+        let restarted = download::rebuild(remote).and_then(|(source, at)| {
+            self.downloaded = Some((remote.writes, at));
+            self.restart(&source)
+        });
+        restarted.inspect_err(|error| self.error = Some(error.clone())).and(Ok(pages))
     }
 
     fn finish(&mut self) -> c_int {
@@ -105,7 +128,7 @@ replace! {
         }
         is_remote(from).then_some(())?;
         let to_schema = Text::new(&name8(to_schema).unwrap_or_default());
-        let mut backup = Backup { to, to_schema, inner: null_mut(), writes: None, error: None };
+        let mut backup = Backup { to, to_schema, inner: null_mut(), downloaded: None, error: None };
         // The download waits for the first step. An empty source lets SQLite check the destination now.
         let checked = check_main(from_schema).and_then(|()| backup.restart(&Scratch::open(":memory:")?));
         let create = |()| with_db(from, |it| Handle::create(it, backup)).unwrap_or_else(|| Err(Error::in_doubt()));
@@ -113,7 +136,8 @@ replace! {
     }
     fn sqlite3_backup_step(handle: Opaque, pages: c_int) -> c_int {
         let backup = Handle::of(handle)?;
-        Some(match backup.run(Backup::refresh) {
+        let mut pages = pages;
+        Some(match backup.run(|backup, it| backup.refresh(it, pages).map(|count| pages = count)) {
             code::OK => system!(sqlite3_backup_step(backup.value.inner => Opaque, pages => c_int) -> c_int),
             code => code,
         })
@@ -127,7 +151,8 @@ replace! {
         is_remote(db).then_some(())?;
         size.as_mut().into_iter().for_each(|size| *size = -1);
         let copy = with_db(db, |it| {
-            let copy = check_main(schema).and_then(|()| download::rebuild(&mut it.remote));
+            let copy = check_main(schema).and_then(|()| it.check_nesting(None, Inner::Read));
+            let copy = copy.and_then(|()| Ok(download::rebuild(&mut it.remote)?.0));
             copy.map_err(|error| it.db.report(Err(error))).ok()
         });
         Some(copy.flatten().map_or(null_mut(), |copy| {

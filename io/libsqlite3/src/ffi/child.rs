@@ -17,7 +17,7 @@ pub(super) struct Child<T> {
 
 impl<T> Child<T> {
     pub(super) fn create(handles: &mut Handles, value: T) -> Result<Opaque> {
-        let anchor = handles.prepare("SELECT NULL")?.unwrap_or_default();
+        let anchor = handles.prepare("SELECT changes()")?.unwrap_or_default();
         Ok(Box::into_raw(Box::new(Self { anchor, value })).wrapping_byte_add(1).cast())
     }
 
@@ -38,6 +38,12 @@ impl<T> Child<T> {
         };
         // SAFETY: the anchor keeps its connection open.
         unsafe { with_db(self.anchor.db(), report) }.unwrap_or(code::MISUSE)
+    }
+
+    /// Calls `work` under the connection's mutex, and leaves the connection's error as it is.
+    pub(super) fn inspect<R>(&self, work: impl FnOnce(&T, &mut Handles) -> R) -> Option<R> {
+        // SAFETY: the anchor keeps its connection open.
+        unsafe { with_db(self.anchor.db(), |handles| work(&self.value, handles)) }
     }
 
     /// # Safety

@@ -7,6 +7,7 @@ use quorate_client::pointer_file::PointerFile;
 use quorate_sql::limits::SQLITE_LIMITS;
 
 use super::callbacks::event;
+use super::definitions::name8;
 use super::process::{interrupt_flag, is_remote, register, unregister, with_db};
 use super::statements::utf16;
 use super::system::{
@@ -14,12 +15,13 @@ use super::system::{
 };
 use super::{Opaque, extensions};
 use crate::connection::RemoteConnection;
-use crate::error::code;
+use crate::error::{Error, Result, code};
 use crate::handles::Handles;
+use crate::metadata::{self, Metadata};
+use crate::text::Text;
 
-/// The limits that a server applies for a client: the depth of an expression, the terms of a compound query,
-/// the arguments of a function, the length of a pattern and the depth of triggers.
-const SERVER_LIMITS: [c_int; 5] = [3, 4, 6, 8, 10];
+/// The VFSs that keep a database in a plain file, which any number of connections can use.
+const PLAIN_VFS: [&[u8]; 3] = [b"unix", b"unix-dotfile", b"unix-none"];
 /// The option of `sqlite3_db_config` that renames the main database.
 const MAIN_NAME_OPTION: c_int = 1000;
 /// The first option of `sqlite3_db_config` that takes a flag and a pointer to its new value.
@@ -36,10 +38,17 @@ fn is_main(schema: Option<&[u8]>) -> Option<()> {
     schema.is_none_or(|name| name.eq_ignore_ascii_case(b"main")).then_some(())
 }
 
-fn open(name: &[u8], out: &mut DbPtr, flags: c_int) -> Option<c_int> {
+fn connect(file: PointerFile, vfs: Option<&[u8]>) -> Result<RemoteConnection> {
+    match file.vfs.as_deref().map(str::as_bytes).or(vfs).filter(|it| !PLAIN_VFS.contains(it)) {
+        Some(vfs) => Err(Error::unsupported(&format!("the VFS {}", vfs.escape_ascii()))),
+        None => RemoteConnection::open(file),
+    }
+}
+
+fn open(name: &[u8], out: &mut DbPtr, flags: c_int, vfs: Option<&[u8]>) -> Option<c_int> {
     let mut file = PointerFile::named(name)?;
     file.is_read_only |= flags & OPEN_READONLY != 0;
-    let code = match (extensions::deferred(|| Db::open(out, flags)), RemoteConnection::open(file)) {
+    let code = match (extensions::deferred(|| Db::open(out, flags)), connect(file, vfs)) {
         (Err(code), _) => code,
         (Ok(db), Err(error)) => db.report(Err(error)),
         (Ok(db), Ok(remote)) => {
@@ -72,13 +81,13 @@ fn truncate(count: i64) -> c_int {
 
 replace! {
     fn sqlite3_open(name: *const c_char, out: *mut DbPtr) -> c_int {
-        open(bytes(name)?, out.as_mut()?, 0)
+        open(bytes(name)?, out.as_mut()?, 0, None)
     }
-    fn sqlite3_open_v2(name: *const c_char, out: *mut DbPtr, flags: c_int, vfs: Opaque) -> c_int {
-        open(bytes(name)?, out.as_mut()?, flags)
+    fn sqlite3_open_v2(name: *const c_char, out: *mut DbPtr, flags: c_int, vfs: *const c_char) -> c_int {
+        open(bytes(name)?, out.as_mut()?, flags, bytes(vfs))
     }
     fn sqlite3_open16(name: *const u16, out: *mut DbPtr) -> c_int {
-        open(utf16(name, -1)?.as_bytes(), out.as_mut()?, 0)
+        open(utf16(name, -1)?.as_bytes(), out.as_mut()?, 0, None)
     }
     fn sqlite3_close(db: DbPtr) -> c_int {
         trace_close(db)?;
@@ -112,7 +121,7 @@ replace! {
         with_db(db, |it| it.remote.sql.state().total_changes)
     }
     fn sqlite3_get_autocommit(db: DbPtr) -> c_int {
-        with_db(db, |it| it.remote.sql.is_autocommit().into())
+        with_db(db, |it| it.remote.is_autocommit().into())
     }
     fn sqlite3_txn_state(db: DbPtr, schema: *const c_char) -> c_int {
         is_main(bytes(schema))?;
@@ -125,6 +134,29 @@ replace! {
     fn sqlite3_db_readonly(db: DbPtr, schema: *const c_char) -> c_int {
         is_main(bytes(schema))?;
         with_db(db, |it| it.remote.file.is_read_only.into())
+    }
+    fn sqlite3_table_column_metadata(
+        db: DbPtr, schema: *const c_char, table: *const c_char, column: *const c_char, declared: *mut *const u8,
+        collation: *mut *const u8, not_null: *mut c_int, key: *mut c_int, autoincrement: *mut c_int
+    ) -> c_int {
+        with_db(db, |it| {
+            let [schema, table, column] = [schema, table, column].map(|name| name8(name));
+            let found = metadata::of_column(&mut it.remote, schema.as_deref(), &table.unwrap_or_default(), column.as_deref());
+            it.remote.release_snapshot_if_unused();
+            let code = it.db.report(found.as_ref().map(drop).map_err(Error::clone));
+            it.column_texts = found.as_ref().map_or([None, None], |found| [
+                Some(&found.column.declared_type).filter(|it| !it.is_empty()).map(|it| Text::new(it)),
+                Some(Text::new(found.collation.as_deref().unwrap_or("BINARY"))),
+            ]);
+            for (out, text) in [declared, collation].into_iter().zip(&it.column_texts) {
+                out.as_mut().into_iter().for_each(|out| *out = text.as_ref().map_or(std::ptr::null(), Text::utf8));
+            }
+            let Metadata { column, is_autoincrement, .. } = found.unwrap_or_default();
+            for (out, flag) in [(not_null, column.is_not_null), (key, column.is_key), (autoincrement, is_autoincrement)] {
+                out.as_mut().into_iter().for_each(|out| *out = flag.into());
+            }
+            code
+        })
     }
 
     fn sqlite3_interrupt(db: DbPtr) -> () {
@@ -139,14 +171,12 @@ replace! {
             let (current, value) = (it.limits[at], value.min(SQLITE_LIMITS[at]));
             match at {
                 _ if value < 0 => {}
-                // All parameters and results pass through the stand-in.
-                LIMIT_LENGTH => it.limits[at] = it.db.set_limit(at, value),
                 LIMIT_SQL_LENGTH | LIMIT_VARIABLE_NUMBER => it.limits[at] = value,
-                _ if SERVER_LIMITS.contains(&limit) => {
-                    it.limits[at] = value;
-                    it.remote.additions_mut().set_limit(limit, value);
+                _ => {
+                    // All parameters pass through the stand-in.
+                    it.limits[at] = if at == LIMIT_LENGTH { it.db.set_limit(at, value) } else { value };
+                    it.remote.additions_mut().set_limit(limit, it.limits[at]);
                 }
-                _ => {}
             }
             current
         })

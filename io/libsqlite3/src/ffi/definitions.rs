@@ -12,7 +12,7 @@ use quorate_sql::application::{Function, Operand};
 use super::Opaque;
 use super::process::{is_remote, with_db};
 use super::statements::utf16;
-use super::system::{Db, DbPtr, Stmt, StmtPtr, TRANSIENT, UTF8, read_value};
+use super::system::{Db, DbPtr, Scratch, Stmt, StmtPtr, TRANSIENT, UTF8, read_value};
 use super::unsupported::refuse;
 use crate::error::{Error, Result, code};
 use crate::functions::Additions;
@@ -60,9 +60,21 @@ fn function(
 ) -> impl FnOnce(&mut Additions, String) {
     move |additions, name| {
         let (arity, flags, is_aggregate) =
-            (arity.try_into().ok(), flags & !ENCODING, !step.is_null());
-        let function = Function { name, arity, flags, is_aggregate, is_fallback: false };
-        additions.set_function(function, is_aggregate || !scalar.is_null());
+            (u16::try_from(arity).ok(), flags & !ENCODING, !step.is_null());
+        // A deleted function hides a built-in one. The stand-in then gives SQLite's error for each call.
+        let call = || {
+            format!(
+                "SELECT {}({})",
+                quoted(&name),
+                vec!["NULL"; arity.map_or(1, usize::from)].join(",")
+            )
+        };
+        let is_built_in = || Scratch::open(":memory:").is_ok_and(|it| it.prepare(&call()).is_ok());
+        let is_defined = is_aggregate || !scalar.is_null() || is_built_in();
+        additions.set_function(
+            Function { name, arity, flags, is_aggregate, is_fallback: false },
+            is_defined,
+        );
     }
 }
 
@@ -105,6 +117,15 @@ replace! {
     fn sqlite3_drop_modules(db: DbPtr, keep: Opaque) -> c_int {
         refuse(db, "sqlite3_drop_modules")
     }
+    fn sqlite3_value_frombind(value: Opaque) -> c_int {
+        HAS_ASKED_FOR_ORIGIN.set(true);
+        None
+    }
+}
+
+thread_local! {
+    /// Whether a function has asked if an argument is a bound parameter, which the server does not say.
+    static HAS_ASKED_FOR_ORIGIN: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The only table that a statement of the stand-in reads.
@@ -146,6 +167,7 @@ impl Invocation {
     /// Sets the arguments, and returns the statement to run.
     pub(crate) fn start(&mut self, rows: Vec<Vec<Operand>>) -> Result<StmtPtr> {
         self.stmt.bind(&[Value::Integer(rows.len().try_into().unwrap_or(i64::MAX))])?;
+        HAS_ASKED_FOR_ORIGIN.set(false);
         *self.frame = Frame { rows, result: Cell::new(None) };
         // SAFETY: the frame outlives the statement, and the name is static.
         unsafe {
@@ -160,10 +182,14 @@ impl Invocation {
     /// The outcome of the call, once the statement has run.
     pub(crate) fn finish(&self) -> Result<Operand> {
         self.stmt.expect(self.stmt.reset(), code::OK)?;
-        self.frame
-            .result
-            .take()
-            .unwrap_or_else(|| Err(Error::new(code::ERROR, "a function has no result")))
+        match self.frame.result.take() {
+            _ if HAS_ASKED_FOR_ORIGIN.get() => Err(Error::unsupported("sqlite3_value_frombind")),
+            Some(Ok(Operand { value: Value::Null, subtype: b'p' })) => {
+                Err(Error::unsupported("a function that returns a pointer"))
+            }
+            Some(result) => result,
+            None => Err(Error::new(code::ERROR, "a function has no result")),
+        }
     }
 }
 

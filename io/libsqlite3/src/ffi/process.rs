@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 
 use super::Opaque;
 use super::system::{DbPtr, StmtPtr};
+use crate::error::{Error, code};
 use crate::handles::Handles;
 
 type Registry = BTreeMap<DbPtr, Arc<Entry>>;
@@ -74,10 +75,13 @@ pub(crate) fn block_signals() {
     }
 }
 
-/// Unlike Rust's own identity of a thread, this one is still available in `atexit` handlers.
-pub(crate) fn current_thread() -> libc::pthread_t {
-    // SAFETY: the call has no preconditions.
-    unsafe { libc::pthread_self() }
+/// The number of seconds by which the process's time zone is ahead of UTC at a Unix time. SQLite asks the same function.
+pub(crate) fn utc_offset(time: i64) -> crate::error::Result<i64> {
+    let mut local = MaybeUninit::uninit();
+    // SAFETY: the call initializes the structure, or returns null.
+    let local = unsafe { libc::localtime_r(&raw const time, local.as_mut_ptr()).as_ref() };
+    let unavailable = || Error::new(code::ERROR, "local time unavailable");
+    local.map(|it| it.tm_gmtoff).ok_or_else(unavailable)
 }
 
 pub(super) fn register(db: DbPtr, handles: Handles) {

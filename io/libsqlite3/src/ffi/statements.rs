@@ -125,8 +125,20 @@ unsafe fn exec(db: DbPtr, mut sql: Utf8, call: RowCallback, data: Opaque) -> Opt
             if stmt == StmtPtr::default() {
                 continue;
             }
-            while sqlite3_step(stmt) == code::ROW {
-                let Some(call) = call else { continue };
+            let mut is_empty = true;
+            loop {
+                let has_row = match sqlite3_step(stmt) {
+                    code::ROW => true,
+                    code::DONE
+                        if is_empty
+                            && with_db(db, |it| it.remote.settings.reports_empty_results)? =>
+                    {
+                        false
+                    }
+                    _ => break,
+                };
+                is_empty = false;
+                let Some(call) = call else { if has_row { continue } else { break } };
                 let width = sqlite3_column_count(stmt);
                 let texts =
                     [sqlite3_column_text, sqlite3_column_name].into_iter().flat_map(|read| {
@@ -135,10 +147,13 @@ unsafe fn exec(db: DbPtr, mut sql: Utf8, call: RowCallback, data: Opaque) -> Opt
                 // The statement owns the list, because the callback may never return.
                 let texts = texts.collect();
                 let values = with_db(db, |it| it.keep_exec_row(stmt, texts))??;
-                if call(data, width, values, values.offset(width as isize + 1)) != 0 {
+                let names = values.offset(width as isize + 1);
+                if call(data, width, if has_row { values } else { null_mut() }, names) != 0 {
                     sqlite3_finalize(stmt);
                     let error = Error::new(code::ABORT, "query aborted");
                     return with_db(db, |it| it.db.report(Err(error)));
+                } else if !has_row {
+                    break;
                 }
             }
             code = sqlite3_finalize(stmt);
@@ -276,6 +291,11 @@ replace! {
     }
     fn sqlite3_stmt_isexplain(stmt: StmtPtr) -> c_int {
         with_stmt(stmt, |it| Some(it.prepared(stmt)?.explain_mode()))
+    }
+    fn sqlite3_stmt_status(stmt: StmtPtr, counter: c_int, reset: c_int) -> c_int {
+        // Drivers keep the names of the columns while this is unchanged. The other counters measure a server's work.
+        const REPREPARE: c_int = 5;
+        with_stmt(stmt, |it| Some(if counter == REPREPARE { it.recompilations(stmt, reset != 0)? } else { 0 }))
     }
     fn sqlite3_column_count(stmt: StmtPtr) -> c_int {
         with_stmt(stmt, |it| it.shape(stmt, Label::Name)?.columns.len().try_into().ok())

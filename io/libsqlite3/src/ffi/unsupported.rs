@@ -40,15 +40,6 @@ replace! {
         }
         Some(code)
     }
-    fn sqlite3_table_column_metadata(
-        db: DbPtr, schema: Opaque, table: Opaque, column: Opaque, declared: *mut Opaque,
-        collation: *mut Opaque, not_null: *mut c_int, key: *mut c_int, autoincrement: *mut c_int
-    ) -> c_int {
-        let code = refuse(db, "sqlite3_table_column_metadata (use PRAGMA table_xinfo)")?;
-        [declared, collation].iter().filter_map(|it| it.as_mut()).for_each(|it| *it = null_mut());
-        [not_null, key, autoincrement].iter().filter_map(|it| it.as_mut()).for_each(|it| *it = 0);
-        Some(code)
-    }
     fn sqlite3_bind_pointer(
         stmt: StmtPtr, at: c_int, pointer: Opaque, kind: Opaque, destroy: Option<unsafe extern "C-unwind" fn(Opaque)>
     ) -> c_int {
@@ -66,8 +57,5 @@ replace! {
     }
     fn sqlite3_db_status(db: DbPtr, counter: c_int, current: Opaque, highest: Opaque, reset: c_int) -> c_int {
         with_db(db, |_| code::ERROR)
-    }
-    fn sqlite3_stmt_status(stmt: StmtPtr, counter: c_int, reset: c_int) -> c_int {
-        with_db(stmt.db(), |_| 0)
     }
 }

@@ -11,6 +11,8 @@ static int leave() { longjmp(target, 1); }
 
 static void run(sqlite3 *db, const char *sql) { assert(sqlite3_exec(db, sql, 0, 0, 0) == SQLITE_OK); }
 
+static void fails(sqlite3 *db, const char *sql) { assert(sqlite3_exec(db, sql, 0, 0, 0) == SQLITE_ERROR); }
+
 static sqlite3_stmt *prepare(sqlite3 *db, const char *sql) {
     sqlite3_stmt *stmt;
     assert(sqlite3_prepare_v2(db, sql, -1, &stmt, 0) == SQLITE_OK);
@@ -28,6 +30,14 @@ static int only_value(sqlite3_stmt *stmt) {
 static void nested(sqlite3_context *context, int count, sqlite3_value **values) {
     const char *sql = (const char *)sqlite3_value_text(values[0]);
     sqlite3_result_int(context, sqlite3_exec(sqlite3_context_db_handle(context), sql, 0, 0, 0));
+}
+
+static void origin(sqlite3_context *context, int count, sqlite3_value **values) {
+    sqlite3_result_int(context, sqlite3_value_frombind(*values));
+}
+
+static void pointer(sqlite3_context *context, int count, sqlite3_value **values) {
+    sqlite3_result_pointer(context, &target, "target", 0);
 }
 
 static int extension(sqlite3 *db, char **message, const sqlite3_api_routines *routines) {
@@ -79,9 +89,9 @@ int main(int count, char **arguments) {
     /* SQL in a function cannot escape from the statement that has called it. */
     sqlite3_create_function(other, "nested", 1, SQLITE_UTF8, 0, nested, 0, 0);
     run(other, "BEGIN");
-    assert(only_value(prepare(other, "SELECT nested('ROLLBACK')")) == SQLITE_ERROR);
-    assert(only_value(prepare(other, "SELECT nested('DROP TABLE t')")) == SQLITE_ERROR);
-    assert(only_value(prepare(other, "INSERT INTO t(v) VALUES(nested('DELETE FROM t')) RETURNING v")) == SQLITE_ERROR);
+    fails(other, "SELECT nested('ROLLBACK')");
+    fails(other, "SELECT nested('DROP TABLE t')");
+    fails(other, "INSERT INTO t(v) VALUES(nested('DELETE FROM t'))");
     assert(only_value(prepare(other, "SELECT nested('DELETE FROM t')")) == SQLITE_OK);
     run(other, "COMMIT");
     /* An automatic extension reaches both kinds of connection. */
@@ -93,6 +103,11 @@ int main(int count, char **arguments) {
     }
     assert(sqlite3_cancel_auto_extension((void *)extension) == 1);
     assert(sqlite3_bind_pointer(prepare(other, "SELECT ?"), 1, &db, "db", 0) == SQLITE_ERROR);
+    /* What does not travel between the program and the server. */
+    sqlite3_create_function(other, "origin", 1, SQLITE_UTF8, 0, origin, 0, 0);
+    sqlite3_create_function(other, "pointer", 0, SQLITE_UTF8, 0, pointer, 0, 0);
+    sqlite3_create_function(other, "hex", 1, SQLITE_UTF8, 0, 0, 0, 0);
+    fails(other, "SELECT origin(?)"), fails(other, "SELECT pointer()"), fails(other, "SELECT hex(1)");
     /* A hook that a write would bypass makes it fail. */
     sqlite3_update_hook(other, (void *)leave, 0);
     assert(sqlite3_exec(other, "DELETE FROM t", 0, 0, 0) == SQLITE_ERROR);

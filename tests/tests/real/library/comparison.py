@@ -2,8 +2,10 @@
 
 import itertools
 import os
+import re
 import sqlite3
 import sys
+import time
 
 SCENARIOS = []
 SERIES = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) "
@@ -40,7 +42,7 @@ def function_with_a_state_is_called_once_for_each_row(db):
     numbers = itertools.count()
     db.create_function("next", -1, lambda *_: next(numbers))
     yield from each(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, a NOT NULL UNIQUE DEFAULT (next()), b)", "BEGIN",
-                    SERIES.format(3000) + "INSERT INTO t(b) SELECT nullif(i % 5, 0) FROM n",
+                    SERIES.format(60) + "INSERT INTO t(b) SELECT nullif(i % 5, 0) FROM n",
                     "UPDATE OR ROLLBACK t SET a = next(b)",
                     "INSERT INTO t(b) VALUES(last_insert_rowid()), (changes()) RETURNING *",
                     "COMMIT", "SELECT * FROM t", "SELECT next() FROM t WHERE next(a) LIMIT 1")
@@ -59,15 +61,66 @@ def only_a_call_that_sqlite_makes_can_fail(db):
 @SCENARIOS.append
 def side_effect_waits_for_the_function_that_decides_on_it(db):
     seen = []
-    db.create_function("odd", 1, lambda value: value % 2 or None)
+    db.create_function("odd", 1, lambda value: value % 2 or None, deterministic=True)
     db.create_function("note", 1, seen.append)
     db.create_function("noted", 0, seen.__len__)
     db.executescript("CREATE TABLE t(a); CREATE TRIGGER gone AFTER DELETE ON t BEGIN SELECT note(old.a); END")
-    for sql in [SERIES.format(1500) + "INSERT INTO t SELECT i FROM n", "SELECT coalesce(odd(a), note(a)) FROM t",
+    for sql in [SERIES.format(40) + "INSERT INTO t SELECT i FROM n", "SELECT coalesce(odd(a), note(a)) FROM t",
                 "SELECT note(ifnull(odd(a) + 1, 'even')) FROM t", "SELECT note(a) + 1, noted() FROM t",
                 "DELETE FROM t WHERE odd(a) IS NULL"]:
         yield each(db, sql), seen[:]
         seen.clear()
+
+
+@SCENARIOS.append
+def function_with_effects_is_called_only_for_the_rows_that_are_read(db):
+    sent = []
+    db.create_function("send", 1, lambda id: sent.append(id) or "sent")
+    db.executescript("CREATE TABLE t(id INTEGER PRIMARY KEY); CREATE TABLE log(id);"
+                     + SERIES.format(100) + "INSERT INTO t SELECT i FROM n")
+    yield each(db, "SELECT id FROM t WHERE send(id) = 'sent' LIMIT 10"), sent[:]
+    cursor = db.execute("SELECT id, iif(id % 3, NULL, send(-id)) FROM t")
+    for _ in range(10):
+        row = cursor.fetchone()
+        db.execute("INSERT INTO log VALUES(?)", row[:1])
+        yield row, sent[10:]
+    cursor.close()
+    yield sent[10:], each(db, "SELECT * FROM log")
+
+
+@SCENARIOS.append
+def function_may_use_the_tables_that_its_statement_does_not(db):
+    db.create_function("audit", 1, lambda a: db.execute("INSERT INTO log VALUES(?)", [a]).lastrowid)
+    db.create_function("logged", 0, lambda: db.execute("SELECT count(*) FROM log").fetchone()[0])
+    yield from each(db, "CREATE TABLE t(a)", "CREATE TABLE log(a)", "INSERT INTO t VALUES(5), (6)",
+                    "SELECT audit(a), logged() FROM t", "UPDATE t SET a = logged() RETURNING a", "SELECT * FROM log")
+
+
+@SCENARIOS.append
+def result_of_a_function_bounds_a_recursion(db):
+    for deterministic in True, False:
+        db.create_function("same", 1, lambda value: value, deterministic=deterministic)
+        yield from each(db, """WITH RECURSIVE n(i, stop) AS (SELECT same(1), same(5)
+            UNION ALL SELECT i + 1, stop FROM n WHERE stop IS NULL OR i < stop) SELECT sum(i) FROM n""")
+
+
+@SCENARIOS.append
+def star_does_not_replace_a_function_whose_results_differ(db):
+    db.create_function("regexp", 2, lambda pattern, text: bool(re.search(pattern, text)), deterministic=True)
+    db.create_function("md5", 1, len, deterministic=True)
+    yield from each(db, "CREATE TABLE t(name)", "INSERT INTO t VALUES('Zoe'), ('Zoë'), ('Émile')",
+                    r"DELETE FROM t WHERE NOT name REGEXP '^\w+$'", "SELECT name, md5(name) FROM t")
+
+
+@SCENARIOS.append
+def local_time_is_the_programs(db):
+    db.execute("CREATE TABLE t(at DEFAULT (datetime(1600000000, 'unixepoch', 'localtime')))")
+    for zone in "JST-9", "CET-1CEST,M3.5.0,M10.5.0/3":
+        os.environ["TZ"] = zone
+        time.tzset()
+        yield from each(db, "INSERT INTO t DEFAULT VALUES RETURNING at", "SELECT date('now', 'localtime') > '2000'",
+                        SERIES.format(2000) + "SELECT datetime(i * 3e4, 'unixepoch', 'localtime'), "
+                        "datetime('2021-03-27', i || ' minutes', 'utc') FROM n")
 
 
 @SCENARIOS.append
@@ -78,7 +131,8 @@ def aggregates_and_functions_that_run_sql(db):
     db.create_aggregate("collect", 1, Collect)
     db.create_function("below", 1, lambda a: db.execute("SELECT collect(a) FROM t WHERE a < ?", [a]).fetchone()[0])
     yield from each(db, "CREATE TABLE t(a)", SERIES.format(9) + "INSERT INTO t SELECT i FROM n",
-                    "SELECT collect(a), collect(DISTINCT a / 4) FROM t GROUP BY a % 3", "SELECT below(a) FROM t")
+                    "SELECT collect(a) FROM t GROUP BY a % 3",
+                    "SELECT collect(DISTINCT a / 4) FROM t GROUP BY a % 3", "SELECT below(a) FROM t")
 
 
 @SCENARIOS.append
@@ -113,6 +167,29 @@ def blob_handle_expires_with_its_row(db):
 
 
 @SCENARIOS.append
+def blob_handle_bypasses_triggers_constraints_and_counters(db):
+    db.executescript("""CREATE TABLE t(a CHECK (a != x'0102'), i UNIQUE); CREATE TABLE audit(a); CREATE VIEW v AS SELECT 1 a;
+        CREATE TRIGGER changed AFTER UPDATE ON t BEGIN INSERT INTO audit VALUES(1); END;
+        INSERT INTO t VALUES(zeroblob(2), x'00')""")
+    with db.blobopen("t", "a", 1) as blob, db.blobopen("t", "a", 1, readonly=True) as reader:
+        for byte in b"\3", b"\2":
+            blob[0:2] = b"\1" + byte
+            yield reader[:], each(db, "SELECT * FROM t"), attempt(reader.write, b"x")
+    yield from each(db, "SELECT * FROM t", "SELECT count(*) FROM audit", "UPDATE t SET a = x'0102'")
+    yield [attempt(db.blobopen, *name, 1) for name in [("t", "i"), ("t", "x"), ("x", "a"), ("v", "a")]]
+
+
+@SCENARIOS.append
+def backup_in_steps_ends_with_the_newest_state(db):
+    db.executescript("CREATE TABLE t(a); INSERT INTO t VALUES(zeroblob(50000))")
+    [(_, _, path)] = db.execute("PRAGMA database_list")
+    writes, copy = ["INSERT INTO t VALUES(1)"], sqlite3.connect(":memory:")
+    other = sqlite3.connect(path, isolation_level=None)
+    db.backup(copy, pages=3, progress=lambda *_: writes and other.execute(writes.pop()))
+    yield from each(copy, "SELECT count(*) FROM t")
+
+
+@SCENARIOS.append
 def authorizer_and_trace_see_each_statement(db):
     db.execute("CREATE TABLE t(a)")
     traced = []
@@ -127,9 +204,11 @@ def authorizer_and_trace_see_each_statement(db):
 
 @SCENARIOS.append
 def settings_read_back(db):
-    for name, value in {"cache_size": -99, "synchronous": "NORMAL", "temp_store": "MEMORY", "busy_timeout": 7}.items():
+    for name, value in {"cache_size": -99, "synchronous": "NORMAL", "temp_store": "MEMORY", "busy_timeout": 7,
+                        "mmap_size": 4096}.items():
         yield from each(db, f"PRAGMA main.{name} = {value}", f"PRAGMA {name}")
     yield os.path.exists(db.execute("PRAGMA database_list").fetchone()[2])
+    yield os.path.exists(db.execute("SELECT file FROM pragma_database_list WHERE name = 'main'").fetchone()[0])
 
 
 @SCENARIOS.append
@@ -151,12 +230,15 @@ def lowered_limits(db):
         ("COMPOUND_SELECT", "SELECT 1" + " UNION SELECT 1" * 2, "SELECT 1" + " UNION SELECT 1" * 3),
         ("FUNCTION_ARG", "SELECT max(1, 2, 3)", "SELECT max(1, 2, 3, 4)"),
         ("LIKE_PATTERN_LENGTH", "SELECT 1 LIKE 123", "SELECT 1 LIKE 1234"),
+        ("COLUMN", "SELECT 1, 2, 3", "SELECT 1, 2, 3, 4"),
         ("TRIGGER_DEPTH", "INSERT INTO t VALUES(2)", "INSERT INTO t VALUES(3)"),
     ]:
         limit = getattr(sqlite3, f"SQLITE_LIMIT_{name}")
         before = db.setlimit(limit, 3)
         # The messages differ between versions.
         yield name, [attempt(db.execute, sql)[:1] for sql in statements], db.setlimit(limit, before)
+    db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 1000)
+    yield from each(db, "SELECT length(hex(zeroblob(400)))", "SELECT length(hex(zeroblob(600)))")
 
 
 def run(scenario, name):

@@ -12,7 +12,7 @@ import unittest
 from pathlib import Path
 
 MODULES = "backup dbapi dump factory hooks regression transactions types userfunctions"
-PASSES_MIN = 380
+PASSES_MIN = 407
 connect, numbers = sqlite3.connect, itertools.count()
 
 

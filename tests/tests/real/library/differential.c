@@ -7,11 +7,12 @@
 #include <string.h>
 
 #define COUNT(array) (sizeof array / sizeof *array)
-enum { SLOTS = 4, TRANSCRIPT_BYTES = 1 << 16 };
+enum { SLOTS = 4, BLOBS = 2, TRANSCRIPT_BYTES = 1 << 16 };
 
 typedef struct {
     const char *path;
-    sqlite3 *db;
+    sqlite3 *db, *other;
+    int effects;
     sqlite3_stmt *slots[SLOTS];
     unsigned long long random;
     char seen[TRANSCRIPT_BYTES];
@@ -21,7 +22,12 @@ static const char *SCHEMA =
     "CREATE TABLE t(id INTEGER PRIMARY KEY, a TEXT UNIQUE, b CHECK (b IS NOT 7));"
     "CREATE TABLE c(t INT NOT NULL REFERENCES t DEFERRABLE INITIALLY DEFERRED);"
     "CREATE TABLE log(id); CREATE TRIGGER gone AFTER DELETE ON t BEGIN"
-    "  INSERT INTO log VALUES(old.id); DELETE FROM c WHERE t = old.id; END;";
+    "  INSERT INTO log VALUES(old.id); DELETE FROM c WHERE t = old.id; END;"
+    "CREATE TABLE b(id INTEGER PRIMARY KEY AUTOINCREMENT, data BLOB CHECK (data != x'6161'),"
+    "  words TEXT NOT NULL COLLATE NOCASE DEFAULT 'some words', tag UNIQUE, n DEFAULT 0);"
+    "CREATE TRIGGER changed AFTER UPDATE ON b BEGIN INSERT INTO log VALUES(-new.id); END;"
+    "INSERT INTO b(data, tag) VALUES(zeroblob(2), x'01'), (zeroblob(9), x'02'), (NULL, 3), (x'', 4);"
+    "PRAGMA journal_mode = WAL";
 
 /* Queries sort, because SQLite leaves open whether a scan sees the writes between its steps. */
 static const char *STATEMENTS[] = {
@@ -46,10 +52,33 @@ static const char *STATEMENTS[] = {
     "SELECT json_array(same(json('[1]'))), tally(id) FROM t GROUP BY id % 2 ORDER BY 2",
     "INSERT OR ROLLBACK INTO c VALUES(same(?))",
     "UPDATE t SET b = same(length(?) + id % 16) WHERE id % 3 = 1",
+    "UPDATE t SET b = effect(id) % 9 WHERE id % 5 = 0 AND same(id) AND id > (SELECT max(id) - 20 FROM t)",
+    "INSERT OR FAIL INTO t(b) VALUES(effect(1)), (effect(7)), (effect(2))",
+    "SELECT last_insert_rowid(), total_changes() AS total",
     "BEGIN", "BEGIN IMMEDIATE", "COMMIT", "END;", "ROLLBACK",
     "SAVEPOINT s", "RELEASE s", "ROLLBACK TO s",
     "SELECT missing FROM t", "SELECT * FROM missing", "SELECT missing()", "SELEC 1", "SELECT (",
     "", " ; /* nothing */", ";; VALUES(1);;",
+};
+
+/* These stay open while others run. Each call of `effect` is part of the transcript. */
+static const char *CURSORS[] = {
+    "SELECT id, n FROM b ORDER BY +id",
+    "SELECT id, effect(id), same(id) FROM b",
+    "SELECT id FROM b WHERE effect(id) % 2 LIMIT 1",
+    "SELECT iif(same(id) % 2, effect(-id), id) FROM b WHERE id > effect(0) % 2",
+    "WITH n(i) AS (SELECT 1 UNION ALL SELECT effect(i) + 1 FROM n) SELECT i FROM n",
+    "PRAGMA table_info(b)",
+    "VALUES (1), (2), (3)",
+};
+static const char *BESIDE_CURSORS[] = {
+    "SELECT count(*) FROM log", "SELECT max(n), effect(count(*)) FROM b", "SELECT effect(1)",
+    "INSERT INTO log VALUES(0)", "INSERT INTO log VALUES(effect(5))",
+    "BEGIN; SELECT count(*) FROM log; COMMIT",
+};
+static const char *BESIDE_BLOBS[] = {
+    "SELECT hex(data), hex(words) FROM b", "SELECT count(*) FROM log", "INSERT INTO log VALUES(0)",
+    "UPDATE b SET n = n + 1, data = zeroblob(length(data)) WHERE id = 2", "BEGIN", "COMMIT", "SAVEPOINT s",
 };
 
 static unsigned below(Side *side, unsigned limit) {
@@ -76,6 +105,7 @@ static void note_result(Side *side, const char *call, int code) {
     int extended = sqlite3_extended_errcode(side->db);
     /* A server adds to this message when the constraint was checked. */
     int length = strncmp(sqlite3_errmsg(side->db), "FOREIGN KEY", 11) ? 999 : 29;
+    if (extended == SQLITE_BUSY_SNAPSHOT) length = strlen("database is locked");
     note(side, " (%d %.*s)", extended, length, sqlite3_errmsg(side->db));
 }
 
@@ -85,6 +115,13 @@ static void same(sqlite3_context *context, int count, sqlite3_value **values) {
         return sqlite3_result_value(context, *values);
     sqlite3_result_error(context, "eleven", -1);
     sqlite3_result_error_code(context, SQLITE_RANGE);
+}
+
+/* Returns its argument, and more of it with each call. */
+static void effect(sqlite3_context *context, int count, sqlite3_value **values) {
+    Side *side = sqlite3_user_data(context);
+    note(side, " effect(%s)", sqlite3_value_text(*values));
+    sqlite3_result_int64(context, sqlite3_value_int64(*values) + (++side->effects % 5 == 0));
 }
 
 static void tally(sqlite3_context *context, int count, sqlite3_value **values) {
@@ -99,6 +136,8 @@ static void end_tally(sqlite3_context *context) {
 static void configure(Side *side) {
     int is_on;
     for (int slot = 0; slot < SLOTS; slot++) sqlite3_reset(side->slots[slot]);
+    /* SQLite leaves open whether a pragma acts when it is prepared or when it is stepped, so do both at once. */
+    sqlite3_exec(side->db, below(side, 2) ? "PRAGMA empty_result_callbacks = 0" : "PRAGMA empty_result_callbacks = 1", 0, 0, 0);
     sqlite3_db_config(side->db, SQLITE_DBCONFIG_ENABLE_TRIGGER, below(side, 4) > 0, &is_on);
     sqlite3_db_config(side->db, SQLITE_DBCONFIG_DQS_DML, (int)below(side, 3) - 1, &is_on);
     note(side, " dqs=%d %d", is_on, sqlite3_exec(side->db, "SELECT \"quoted\"", 0, 0, 0));
@@ -106,9 +145,11 @@ static void configure(Side *side) {
 
 static void connect(Side *side) {
     note_result(side, "open", sqlite3_open(side->path, &side->db));
-    sqlite3_create_function(side->db, "same", 1, SQLITE_UTF8 | SQLITE_SUBTYPE, 0, same, 0, 0);
-    sqlite3_create_function(side->db, "tally", 1, SQLITE_UTF8, 0, 0, tally, end_tally);
-    if (below(side, 2)) sqlite3_create_function16(side->db, u"upper", -1, SQLITE_UTF16, 0, same, 0, 0);
+    const int pure = SQLITE_DETERMINISTIC;
+    sqlite3_create_function(side->db, "same", 1, SQLITE_UTF8 | SQLITE_SUBTYPE | pure, 0, same, 0, 0);
+    sqlite3_create_function(side->db, "effect", 1, SQLITE_UTF8, side, effect, 0, 0);
+    sqlite3_create_function(side->db, "tally", 1, SQLITE_UTF8 | pure, 0, 0, tally, end_tally);
+    if (below(side, 2)) sqlite3_create_function16(side->db, u"upper", -1, SQLITE_UTF16 | pure, 0, same, 0, 0);
     sqlite3_exec(side->db, "PRAGMA foreign_keys = ON; PRAGMA synchronous = OFF", 0, 0, 0);
 }
 
@@ -194,7 +235,7 @@ static void inspect(Side *side, sqlite3_stmt *stmt) {
 }
 
 static int on_row(void *side, int width, char **values, char **names) {
-    for (int at = 0; at < width; at++) note(side, " %s=%Q", names[at], values[at]);
+    for (int at = 0; at < width; at++) note(side, " %s=%Q", names[at], values ? values[at] : "none");
     return below(side, 8) == 0;
 }
 
@@ -206,9 +247,75 @@ static void execute(Side *side) {
     sqlite3_free(script);
 }
 
+static int on_every_row(void *side, int width, char **values, char **names) {
+    return on_row(side, width, values, names), 0;
+}
+
+static void run(Side *side, const char *sql) {
+    note_result(side, sql, sqlite3_exec(side->db, sql, on_every_row, side, 0));
+}
+
+static void end_all(Side *side) {
+    for (int slot = 0; slot < SLOTS; slot++) sqlite3_reset(side->slots[slot]);
+    sqlite3_exec(side->db, "ROLLBACK", 0, 0, 0);
+}
+
+/* Steps cursors between other statements, and between the writes of another connection. */
+static void use_cursors(Side *side) {
+    sqlite3_stmt *cursors[2];
+    end_all(side);
+    for (int at = 0; at < 2; at++)
+        sqlite3_prepare_v2(side->db, CURSORS[below(side, COUNT(CURSORS))], -1, &cursors[at], 0);
+    for (int turn = 0; turn < 12; turn++) switch (below(side, 6)) {
+    case 0: note(side, " other=%d", sqlite3_exec(side->other, "UPDATE b SET n = n + 1", 0, 0, 0)); break;
+    case 1: case 2: run(side, BESIDE_CURSORS[below(side, COUNT(BESIDE_CURSORS))]); break;
+    default: step(side, cursors[below(side, 2)]);
+    }
+    for (int at = 0; at < 2; at++) sqlite3_finalize(cursors[at]);
+}
+
+static void reopen(Side *side, sqlite3_blob *blob, int row) {
+    int code = sqlite3_blob_reopen(blob, row);
+    /* For an expired handle, SQLite keeps the message of an earlier call. */
+    if (code == SQLITE_ABORT) note(side, " expired");
+    else note_result(side, "reopen", code);
+}
+
+static void use_blobs(Side *side) {
+    static const char *COLUMNS[] = {"data", "data", "data", "words", "tag", "n", "missing"};
+    sqlite3_blob *blobs[BLOBS] = {0};
+    if (below(side, 2)) end_all(side);
+    for (int turn = 0; turn < 14; turn++) {
+        sqlite3_blob **blob = &blobs[below(side, BLOBS)];
+        unsigned char bytes[4] = "aab\xff";
+        int choice = below(side, 10), row = 1 + below(side, 2) + 3 * (below(side, 9) == 0) - (below(side, 19) == 0);
+        int length = below(side, 5), offset = below(side, 2) ? 0 : below(side, 8);
+        if (!*blob) {
+            const char *column = COLUMNS[below(side, COUNT(COLUMNS))];
+            note_result(side, column, sqlite3_blob_open(side->db, "main", "b", column, row, below(side, 3), blob));
+        } else if (choice < 3) note_result(side, "write", sqlite3_blob_write(*blob, bytes, length < 4 ? length : 2, offset));
+        else if (choice < 5) note_result(side, "read", sqlite3_blob_read(*blob, bytes, length % 4, offset)), note_bytes(side, bytes, 4);
+        else if (choice < 6) reopen(side, *blob, row);
+        else if (choice < 7) note(side, " close=%d", sqlite3_blob_close(*blob)), *blob = 0;
+        else run(side, BESIDE_BLOBS[below(side, COUNT(BESIDE_BLOBS))]);
+        note(side, " bytes=%d autocommit=%d", sqlite3_blob_bytes(*blob), sqlite3_get_autocommit(side->db));
+    }
+    for (int at = 0; at < BLOBS; at++) note(side, " close=%d", sqlite3_blob_close(blobs[at]));
+}
+
+static void describe_column(Side *side) {
+    static const char *TABLES[] = {"t", "B", "c", "missing"}, *COLUMNS[] = {"id", "t", "WORDS", "oid", "a", 0};
+    const char *table = TABLES[below(side, COUNT(TABLES))], *column = COLUMNS[below(side, COUNT(COLUMNS))];
+    const char *type, *collation, *schema = below(side, 2) ? "main" : 0;
+    int flags[3];
+    note_result(side, table, sqlite3_table_column_metadata(side->db, schema, table, column, &type, &collation,
+                                                           flags, flags + 1, flags + 2));
+    note(side, " %Q %Q %Q %d %d %d", column, type, collation, flags[0], flags[1], flags[2]);
+}
+
 static void call(Side *side) {
     sqlite3_stmt **slot = &side->slots[below(side, SLOTS)];
-    unsigned choice = below(side, 100);
+    unsigned choice = below(side, 105);
     if (choice < 15 || !*slot) prepare(side, slot);
     else if (choice < 35)
         for (int at = below(side, 3); at < 6; at++) note_result(side, "bind", bind(side, *slot, at));
@@ -220,7 +327,10 @@ static void call(Side *side) {
     else if (choice < 96) sqlite3_reset(*slot), sqlite3_clear_bindings(*slot);
     else if (choice < 98) sqlite3_extended_result_codes(side->db, below(side, 2));
     else if (choice < 99) sqlite3_set_last_insert_rowid(side->db, below(side, 99));
-    else disconnect(side), connect(side);
+    else if (choice < 100) disconnect(side), connect(side);
+    else if (choice < 102) use_cursors(side);
+    else if (choice < 104) use_blobs(side);
+    else describe_column(side);
     sqlite3 *db = side->db;
     note(side, " autocommit=%d changes=%d total=%d rowid=%lld", sqlite3_get_autocommit(db),
          sqlite3_changes(db), sqlite3_total_changes(db), sqlite3_last_insert_rowid(db));
@@ -232,6 +342,7 @@ int main(int count, char **arguments) {
     for (Side *side = sides; side < sides + 2; side++) {
         *side = (Side){.path = arguments[1 + (side - sides)], .random = atoll(arguments[3])};
         connect(side);
+        sqlite3_open(side->path, &side->other);
         if (sqlite3_exec(side->db, SCHEMA, 0, 0, 0)) return puts(sqlite3_errmsg(side->db)), 1;
     }
     for (int number = 0; number < atoi(arguments[4]); number++) {
@@ -240,7 +351,7 @@ int main(int count, char **arguments) {
         printf("call %d differs\nfile:   %s\ncluster:%s\n", number, sides[0].seen, sides[1].seen);
         return 1;
     }
-    for (Side *side = sides; side < sides + 2; side++) disconnect(side);
+    for (Side *side = sides; side < sides + 2; side++) disconnect(side), sqlite3_close(side->other);
     /* The registry would keep a forgotten handle reachable, so valgrind would not report it. */
     printf("SQLite holds %lld bytes\n", sqlite3_memory_used());
     return 0;

@@ -16,6 +16,10 @@ const HOME: &str = "http://127.0.0.1:8000/";
 const SAMPLE: &str =
     "basic transactions aggregation db_functions.datetime migrations.test_executor";
 
+/// The lines that the guide adds to the pointer file.
+const GUIDE_SETTINGS: &str =
+    "prefer-server = *, rand\ndeterministic = stddev_*, var_*, any_value, bit_*";
+
 fn with_example(nodes: usize) -> Site {
     let site = Site::start(nodes);
     application(Language::Python, "examples/django", &site.lab.path("blog"));
@@ -31,12 +35,20 @@ fn djangos_own_tests_pass() {
     pip.args("download --quiet --no-deps --no-binary django -r blog/requirements.txt".split(' '));
     assert!(pip.current_dir(site.lab.path("")).status().unwrap().success());
     site.run(&format!(
-        "echo 'prefer-server = *' >> app.quorate
+        "echo '{GUIDE_SETTINGS}' >> app.quorate
          sed s,/demo,/other, app.quorate > other.quorate
          tar xf django-*.tar.gz --strip-components 1 --wildcards 'django-*/tests'
          PYTHONPATH=$SOURCES quorate run -- blog/venv/bin/python tests/runtests.py \
              --settings django_settings --keepdb --parallel 1 ${{DJANGO_TESTS:-{SAMPLE}}}"
     ));
+}
+
+#[test]
+fn djangos_functions_on_the_server_give_its_own_results() {
+    with_example(1).run(
+        "echo 'prefer-server = *' >> app.quorate
+         quorate run -- blog/venv/bin/python $SOURCES/django_functions.py",
+    );
 }
 
 /// Stops gunicorn together with its workers, which would outlive `SIGKILL`.

@@ -7,6 +7,7 @@ import signal
 import socket
 import sqlite3
 import threading
+import time
 import unittest
 from pathlib import Path
 
@@ -149,14 +150,37 @@ class Interface(unittest.TestCase):
             rows = db.execute("SELECT * FROM t")
             self.assertEqual((rows.description[1][0], rows.fetchall()), ("m", [(0, 5)]))
 
+    def test_slow_function_ends_beside_a_busy_writer(self):
+        def write(other=connect(check_same_thread=False)):
+            while not done.is_set():
+                other.execute("UPDATE t SET n = n + 1")
+
+        done, calls = threading.Event(), []
+        writer = threading.Thread(target=write)
+        writer.start()
+        self.addCleanup(lambda: (done.set(), writer.join()))
+        for deterministic in True, False:
+            self.db.create_function("slow", 1, lambda n: (calls.append(n), time.sleep(0.03), n)[2],
+                                    deterministic=deterministic)
+            for sql in "UPDATE t SET n = slow(n) RETURNING n", "SELECT slow(n) FROM t":
+                calls.clear()
+                [(n,)] = self.db.execute(sql)
+                self.assertEqual(calls[deterministic and -1:], [n])
+
+    def test_url_names_the_database(self):
+        url = Path("app.quorate").read_text().split()[2] + "&token-file=token"
+        for name in url, os.path.abspath(url):
+            self.assertEqual(connect(name).execute("SELECT n FROM t").fetchall(), [(0,)])
+        self.fails("SQLITE_READONLY", "readonly", connect(url + "&mode=ro").execute, "DELETE FROM t")
+
     def test_read_only_connection_cannot_write(self):
         db = connect("file:app.quorate?mode=ro", uri=True)
         for sql in "DELETE FROM t", "BEGIN; SELECT * FROM t; DELETE FROM t":
             self.fails("SQLITE_READONLY", "readonly", db.executescript, sql)
 
     def test_emptied_or_missing_pointer_file_is_not_a_new_database(self):
-        file = Path("copy.quorate")
-        file.write_text(Path("app.quorate").read_text())
+        file = Path("second.quorate")
+        file.write_text(Path("app.quorate").read_text() + "# Another pointer.\n")
         db = connect(file)
         file.write_text("")
         self.fails("SQLITE_CANTOPEN", "is empty", db.execute, "CREATE TABLE fresh(a)")

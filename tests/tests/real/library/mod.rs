@@ -1,6 +1,7 @@
 //! The client library with SQLite's C interface, under real programs.
 
 mod django;
+mod drivers;
 mod frameworks;
 mod interface;
 

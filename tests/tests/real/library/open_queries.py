@@ -1,4 +1,4 @@
-"""Writes while a query of the same connection is open, on a file in WAL mode and on a cluster.
+"""Reads and writes while a query of the same connection is open, on a file in WAL mode and on a cluster.
 
 The argument is the database's setting for concurrent transactions: `on` or `off`.
 """
@@ -25,6 +25,7 @@ QUERIES = {
     "open after its transaction": lambda db: [db.execute(sql) for sql in ["BEGIN", "SELECT n FROM t", "COMMIT"]],
     "read to its end": lambda db: (cursor := db.execute("SELECT n FROM t"), cursor.fetchall()),
     "without a table": lambda db: db.execute("VALUES (1), (2)"),
+    "of a WITH clause": lambda db: db.execute("WITH n(i) AS (VALUES (1), (2)) SELECT i FROM n"),
 }
 
 
@@ -63,6 +64,24 @@ def run(name, writes):
         attempt(db, ["COMMIT"])
     cursor.close()
     yield "after commits", db.execute("SELECT * FROM t").fetchall()
+
+    # The other queries of a loop see the state of its cursor, also in a transaction that outlasts that.
+    total = 0
+    # Python reads one row ahead, so the cursor is open until its last.
+    for (id,) in db.execute("SELECT id FROM t UNION ALL SELECT 0"):
+        other.execute("UPDATE t SET n = n + iif(id = 1, -50, 50)")
+        total += db.execute("SELECT total(n) FROM t WHERE id = ?", [id]).fetchone()[0]
+    yield "sum", total
+    for kind, query in QUERIES.items():
+        cursors, seen = query(db), []
+        for sql in ["SELECT 1", "BEGIN", None, "COMMIT"]:
+            other.execute(UPDATE)
+            cursors = (db.execute(sql), cursors) if sql else None
+            if db.in_transaction and kind not in list(QUERIES)[:2]:
+                break
+            seen.append(db.execute("SELECT * FROM t").fetchall())
+        db.rollback()
+        yield kind, seen
 
     for (kind, query), write, own_writes in itertools.product(QUERIES.items(), writes, [0, 2]):
         cursors = query(db)

@@ -24,5 +24,7 @@ diff -u file.txt cluster.txt
 cp app.quorate saved.quorate
 if quorate run -- php shop/artisan migrate:fresh; then exit 1; fi
 test ! -s app.quorate
+# A program that copies its file back is told once that the data has not changed.
 cp saved.quorate app.quorate
+if quorate run -- php shop/artisan report; then exit 1; fi
 quorate run -- php shop/artisan report | grep -Fx 'orders: 3'
