@@ -13,8 +13,8 @@ fn laravel_migrates_and_queries_as_on_a_file() {
 }
 
 #[test]
-#[ignore = "downloads the programs, with pip and micromamba"]
-fn django_6_peewee_beets_and_synapse_install_and_give_the_results_of_a_file() {
+#[ignore = "downloads the programs, with pip, npm and micromamba"]
+fn django_6_peewee_beets_synapse_and_node_install_and_give_the_results_of_a_file() {
     let script = format!("{}/programs.sh", super::SOURCES);
     // The lab has no way to the registries.
     assert!(std::process::Command::new(&script).arg("--install").status().unwrap().success());

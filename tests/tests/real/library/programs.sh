@@ -8,11 +8,24 @@ packages=~/.cache/quorate/programs
 if [ "$1" = --install ]; then
     [ -d "$packages/conda" ] || micromamba create -qy -p "$packages/conda" -c conda-forge python=3.14 pip
     "$packages/conda/bin/pip" install -q Django==6.1.4
+    [ -d "$packages/node" ] || micromamba create -qy -p "$packages/node" -c conda-forge nodejs=26
+    # The recipe of the guide to other programs.
+    (
+        export PATH=$packages/node/bin:$PATH npm_config_nodedir=$packages/node
+        mkdir -p "$packages/npm" && cd "$packages/npm"
+        npm install --ignore-scripts better-sqlite3@13 node-gyp
+        mkdir -p shared-sqlite
+        cp node_modules/better-sqlite3/deps/sqlite3/*.h shared-sqlite
+        touch shared-sqlite/sqlite3.c
+        LDFLAGS="-Wl,--no-as-needed -lsqlite3" npx node-gyp rebuild --directory node_modules/better-sqlite3 \
+            --release --force_build=1 --sqlite3="$PWD/shared-sqlite"
+    )
     python3 -m venv "$packages/venv"
     "$packages/venv/bin/pip" install -q beets==2.14.1 matrix-synapse==1.163.2 peewee==4.5.5
     exit
 fi
 export PATH=$packages/venv/bin:$PATH CONDA_PYTHON=$packages/conda/bin/python
+export CONDA_NODE=$packages/node/bin/node NODE_PATH=$packages/npm/node_modules
 
 django() {
     "$CONDA_PYTHON" -m django startproject project .
@@ -98,10 +111,26 @@ END
     ! grep 'sqlite3\..*Error' homeserver.log
 }
 
-export -f django peewee beets synapse
-for program in django peewee beets synapse; do
+node() {
+    "$CONDA_NODE" - <<'END'
+const drivers = { better: require("better-sqlite3"), builtin: require("node:sqlite").DatabaseSync };
+for (const [table, Database] of Object.entries(drivers)) {
+  const db = new Database("db.sqlite3");
+  db.function("twice", { deterministic: true }, (n) => 2 * n);
+  db.exec(`CREATE TABLE ${table}(id INTEGER PRIMARY KEY, n); BEGIN`);
+  console.log([1, 2].map((n) => db.prepare(`INSERT INTO ${table}(n) VALUES (twice(?))`).run(n)));
+  db.exec("COMMIT");
+  console.log(JSON.stringify(db.prepare(`SELECT * FROM ${table}`).all()));
+}
+END
+}
+
+export -f django peewee beets synapse node
+for program in django peewee beets synapse node; do
     quorate db create "$program" --data "$1" >/dev/null
     sed "s|/demo|/$program|" app.quorate >"$program.quorate"
+    # As in Django's guide.
+    [ "$program" != django ] || echo 'deterministic = stddev_*, var_*, any_value, bit_*' >>django.quorate
     mkdir -p "$program"/{file,cluster}
     (cd "$program/file" && bash -ec "$program" >output)
     (cd "$program/cluster" && quorate run --map "db.sqlite3=../../$program.quorate" -- bash -ec "$program" >output)
