@@ -215,12 +215,22 @@ impl RemoteConnection {
 
     /// Checks an access, and returns its range. As in SQLite, a change of the row makes the handle expire.
     fn check_access(&mut self, id: BlobId, offset: i32, length: i32) -> Result<Range<usize>> {
-        let (now, blob) = (self.writes, self.blobs.get(id)?);
+        let blob = self.blobs.get(id)?;
         let range = usize::try_from(offset).ok().zip(usize::try_from(length).ok());
         let range = range.map(|(at, length)| at..at + length).filter(|it| it.end <= blob.size);
         let range = range.ok_or_else(|| Error::new(code::ERROR, "SQL logic error"))?;
         blob.was_refused = false;
-        if matches!(blob.state, State::Valid { writes, .. } if writes != now) {
+        self.compare_row(id)?;
+        match self.blobs.get(id)?.state {
+            State::Valid { .. } => Ok(range),
+            State::Outdated | State::Expired => self.expire_blob(id).and(Err(aborted())),
+        }
+    }
+
+    /// Marks a handle as outdated if one of the connection's writes has changed its row.
+    fn compare_row(&mut self, id: BlobId) -> Result<()> {
+        let now = self.writes;
+        if matches!(self.blobs.get(id)?.state, State::Valid { writes, .. } if writes != now) {
             self.flush_blobs()?;
             let current = self.fetch_row(id)?;
             let state = &mut self.blobs.get(id)?.state;
@@ -229,10 +239,15 @@ impl RemoteConnection {
                 _ => *state = State::Outdated,
             }
         }
-        match self.blobs.get(id)?.state {
-            State::Valid { .. } => Ok(range),
-            State::Outdated | State::Expired => self.expire_blob(id).and(Err(aborted())),
-        }
+        Ok(())
+    }
+
+    /// Before a write of the program's, which may put an equal row in the place of one that the last has deleted.
+    pub(crate) fn compare_blob_rows(&mut self) -> Result<()> {
+        let writing = self.blobs.all.iter().filter(|(_, blob)| blob.is_writable);
+        Vec::from_iter(writing.map(|(id, _)| *id))
+            .into_iter()
+            .try_for_each(|id| self.compare_row(id))
     }
 
     pub(crate) fn read_blob(&mut self, id: BlobId, offset: i32, length: i32) -> Result<&[u8]> {

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use quorate_client::pointer_file::PointerFile;
@@ -26,7 +27,10 @@ use crate::transport::Link;
 /// The outcome of sending a statement once.
 pub(crate) type Attempt = std::result::Result<Rows, ConnectionError>;
 
-/// What a statement needs of the database.
+/// How often a series of queries checks that its file has not been replaced. A check takes a third as long as a local read.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_micros(200);
+
+/// The access to the database that a statement needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
     /// Nothing. It runs outside any transaction, so it is answered even if that is lost.
@@ -63,8 +67,8 @@ pub(crate) struct RemoteConnection {
     has_new_additions: bool,
     /// A number that grows whenever this connection may have changed data, or undone a change.
     pub(crate) writes: u64,
-    /// Its value when `file` was last checked.
-    checked_writes: u64,
+    /// Its value when `file` was last checked, and the time of that.
+    checked: (u64, Instant),
     in_flight: Option<InFlight>,
 }
 
@@ -86,7 +90,7 @@ impl RemoteConnection {
             additions: Additions::default(),
             has_new_additions: false,
             writes: 0,
-            checked_writes: 0,
+            checked: (0, Instant::now()),
             in_flight: None,
         })
     }
@@ -148,9 +152,11 @@ impl RemoteConnection {
             self.link.snapshot.intent = Intent::Other;
             return Ok(true);
         }
-        // A program that restores its file has usually just written.
-        if !self.has_transaction() && self.checked_writes != self.writes {
-            self.checked_writes = self.writes;
+        let (writes, at) = self.checked;
+        let is_due =
+            usage == Use::Write || writes != self.writes || at.elapsed() >= FILE_CHECK_INTERVAL;
+        if is_due && !self.has_transaction() {
+            self.checked = (self.writes, Instant::now());
             self.file.check_unchanged()?;
         }
         let has_snapshot = self.keep_snapshot_if_needed(id);
@@ -186,6 +192,9 @@ impl RemoteConnection {
         }
         if usage != Use::Constant {
             self.flush_blobs()?;
+        }
+        if usage == Use::Write {
+            self.compare_blob_rows()?;
         }
         let keeps = usage == Use::Query && self.is_expected_to_stay_open(&statement.shape);
         let is_outside = self.route(Some(owner.address()), usage, keeps)?;

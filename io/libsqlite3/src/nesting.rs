@@ -20,6 +20,8 @@ pub(crate) enum Inner<'a> {
     Read,
     /// A blob handle writes.
     Write,
+    /// The program asks for a counter, such as the last rowid.
+    Counter,
 }
 
 /// The state of a statement that has more passes to come.
@@ -42,6 +44,8 @@ impl Nesting {
         use StatementKind::{Begin, Commit, Dml, Rollback, Savepoint, With};
         let is_admitted = match inner {
             Inner::Read => outer.is_read_only(),
+            // Drivers ask after each statement, including the harmless ones that a function has run.
+            Inner::Counter => outer.is_read_only() || !self.unnoticed.is_empty(),
             Inner::Write => outer.usage() == Use::Constant,
             Inner::Statement(inner) => match (inner.kind, inner.usage()) {
                 (Begin(_) | Commit | Rollback | Savepoint, _) if in_function => false,
@@ -84,7 +88,7 @@ impl Nesting {
 
 pub(crate) fn refusal() -> Error {
     let message = "a statement that calls the program's functions cannot run on a Quorate database if its connection \
-                   meanwhile writes what it reads, reads what it writes, or ends its transaction. Fetch all of its \
-                   rows first, and run the other SQL afterwards";
+                   meanwhile writes what it reads, reads what it writes, or ends its transaction. That includes \
+                   counters such as last_insert_rowid(). Fetch all of its rows first, and run the other SQL afterwards";
     Error::new(code::ERROR, message)
 }

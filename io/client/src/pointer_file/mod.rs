@@ -165,7 +165,9 @@ impl PointerFile {
 /// Splits a URL before its options. Many drivers take it for a relative path, so they put a directory in front of
 /// it and merge its slashes.
 fn split_url(name: &str) -> Option<(String, &str)> {
-    let (directory, rest) = name.split_once("quorate:/")?;
+    let (directory, rest) = name.split_once("quorate:")?;
+    // A URL that lacks its slashes must not become a local file either.
+    let rest = rest.strip_prefix('/').unwrap_or(rest);
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let slashes = match rest {
         _ if !directory.is_empty() && !directory.ends_with('/') => return None,

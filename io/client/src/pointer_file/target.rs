@@ -57,7 +57,9 @@ impl Settings {
     /// `place` is the URL up to its `query`. It names no servers if it has three slashes.
     pub(super) fn of_url(place: &str, query: &str) -> Result<Self, String> {
         let (mut settings, mut rest) = (Self::default(), Vec::new());
-        for pair in query.split('&').filter(|it| !it.is_empty() && *it != "mode=ro") {
+        for pair in
+            query.split('&').filter(|it| !["", "mode=ro", "mode=rw", "mode=rwc"].contains(it))
+        {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
             let value = percent_decode_str(value).decode_utf8_lossy().into_owned();
             match KEYS.iter().position(|it| *it == key).filter(|at| *at >= 2) {

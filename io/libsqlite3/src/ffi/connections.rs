@@ -4,6 +4,7 @@ use std::ffi::{CStr, c_char, c_int};
 use std::sync::atomic::{AtomicPtr, Ordering};
 
 use quorate_client::pointer_file::PointerFile;
+use quorate_sql::ConnectionState;
 use quorate_sql::limits::SQLITE_LIMITS;
 
 use super::callbacks::event;
@@ -13,11 +14,12 @@ use super::statements::utf16;
 use super::system::{
     Db, DbPtr, LIMIT_LENGTH, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OPEN_READONLY, resolve,
 };
-use super::{Opaque, extensions};
+use super::{Opaque, extensions, local_files};
 use crate::connection::RemoteConnection;
 use crate::error::{Error, Result, code};
 use crate::handles::Handles;
 use crate::metadata::{self, Metadata};
+use crate::nesting::Inner;
 use crate::text::Text;
 
 /// The VFSs that keep a database in a plain file, which any number of connections can use.
@@ -46,6 +48,7 @@ fn connect(file: PointerFile, vfs: Option<&[u8]>) -> Result<RemoteConnection> {
 }
 
 fn open(name: &[u8], out: &mut DbPtr, flags: c_int, vfs: Option<&[u8]>) -> Option<c_int> {
+    local_files::guard();
     let mut file = PointerFile::named(name)?;
     file.is_read_only |= flags & OPEN_READONLY != 0;
     let code = match (extensions::deferred(|| Db::open(out, flags)), connect(file, vfs)) {
@@ -72,6 +75,12 @@ unsafe fn trace_close(db: DbPtr) -> Option<()> {
         }
     }
     Some(())
+}
+
+/// The counters do not advance during a statement. One whose function asks for them too early therefore fails.
+fn counters(handles: &mut Handles) -> &ConnectionState {
+    let _ = handles.check_nesting(None, Inner::Counter);
+    handles.remote.sql.state()
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "SQLite truncates its counters too")]
@@ -108,17 +117,21 @@ replace! {
         must_wait.then_some(code::OK)
     }
 
+    fn sqlite3_last_insert_rowid(db: DbPtr) -> i64 {
+        with_db(db, |it| _ = counters(it));
+        None
+    }
     fn sqlite3_changes(db: DbPtr) -> c_int {
-        with_db(db, |it| truncate(it.remote.sql.state().changes))
+        with_db(db, |it| truncate(counters(it).changes))
     }
     fn sqlite3_changes64(db: DbPtr) -> i64 {
-        with_db(db, |it| it.remote.sql.state().changes)
+        with_db(db, |it| counters(it).changes)
     }
     fn sqlite3_total_changes(db: DbPtr) -> c_int {
-        with_db(db, |it| truncate(it.remote.sql.state().total_changes))
+        with_db(db, |it| truncate(counters(it).total_changes))
     }
     fn sqlite3_total_changes64(db: DbPtr) -> i64 {
-        with_db(db, |it| it.remote.sql.state().total_changes)
+        with_db(db, |it| counters(it).total_changes)
     }
     fn sqlite3_get_autocommit(db: DbPtr) -> c_int {
         with_db(db, |it| it.remote.is_autocommit().into())

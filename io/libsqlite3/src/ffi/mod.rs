@@ -48,6 +48,7 @@ pub(crate) mod definitions;
 mod extensions;
 mod hooks;
 pub(crate) mod local;
+mod local_files;
 pub(crate) mod process;
 mod statements;
 pub(crate) mod system;

@@ -167,6 +167,14 @@ def blob_handle_expires_with_its_row(db):
 
 
 @SCENARIOS.append
+def blob_handle_does_not_reach_an_equal_row_with_the_same_rowid(db):
+    db.executescript("CREATE TABLE t(a); INSERT INTO t VALUES(zeroblob(2))")
+    with db.blobopen("t", "a", 1) as blob:
+        yield each(db, "DELETE FROM t", "INSERT INTO t VALUES(zeroblob(2))"), attempt(blob.write, b"x")
+    yield from each(db, "SELECT rowid, * FROM t")
+
+
+@SCENARIOS.append
 def blob_handle_bypasses_triggers_constraints_and_counters(db):
     db.executescript("""CREATE TABLE t(a CHECK (a != x'0102'), i UNIQUE); CREATE TABLE audit(a); CREATE VIEW v AS SELECT 1 a;
         CREATE TRIGGER changed AFTER UPDATE ON t BEGIN INSERT INTO audit VALUES(1); END;

@@ -37,6 +37,24 @@ class Copies(unittest.TestCase):
                         (connect(name) if is_reopened else db).execute("SELECT count(*) FROM t")
                     self.assertEqual(self.count(name), 0)
 
+    def test_copying_back_fails_a_write_that_was_prepared_earlier(self):
+        db = connect()
+        shutil.copy("app.quorate", "saved.bak")
+        db.execute("INSERT INTO t VALUES (4)")
+        db.execute("SELECT count(*) FROM t").fetchall()
+        shutil.copy("saved.bak", "app.quorate")
+        self.assertRaisesRegex(sqlite3.Error, "has not changed", db.execute, "INSERT INTO t VALUES (4)")
+        self.assertEqual(self.count(), 4)
+
+    def test_no_statement_opens_a_local_file_under_such_a_name(self):
+        os.remove("mapped.db")
+        for name in "mapped.db", "missing.quorate":
+            for sql in "ATTACH ? AS other", "VACUUM INTO ?":
+                self.assertRaisesRegex(sqlite3.Error, "unable to open", connect(":memory:").execute, sql, [name])
+                self.assertFalse(os.path.exists(name))
+        self.assertRaises(sqlite3.Error, connect, "quorate:missing")
+        self.assertEqual(self.count("mapped.db"), 3)
+
     def test_real_database_over_a_mapped_path_is_an_error(self):
         connect().execute("VACUUM INTO 'real.db'")
         shutil.move("real.db", "mapped.db")

@@ -47,6 +47,10 @@ class Refusals(unittest.TestCase):
         self.db.create_function("finished", 0, lambda: self.db.execute("SELECT sum(done) FROM jobs").fetchone()[0])
         self.refuses("reads what it writes", self.db.execute, "UPDATE jobs SET done = finished() + 1")
 
+    def test_function_that_asks_for_a_counter_of_its_statement(self):
+        self.db.create_function("total", 0, lambda: self.db.total_changes)
+        self.refuses("counters", self.db.execute, "UPDATE jobs SET done = total()")
+
     def test_write_between_the_calls_of_a_function(self):
         self.db.create_function("same", 1, lambda it: it)
         cursor = self.db.execute("SELECT same(id) FROM jobs")
