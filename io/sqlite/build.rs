@@ -202,11 +202,17 @@ const PATCHES: &[(&str, &str)] = &[
     ),
     // The compiler stops before it overflows the stack: see `ffi/stack.rs` in `quorate-io`.
     // Test: `nesting_of_any_kind_gets_its_result_or_an_error`.
+    // It also stops at an interrupt, because views can take minutes to expand.
+    // Test: `expansion_of_views_ends_at_the_time_limit`.
     (
         "SQLITE_PRIVATE SQLITE_NOINLINE int sqlite3WalkExprNN(Walker *pWalker, Expr *pExpr){",
         "static int (*quorateIsStackUsedUp)(void);
          void quorate_check_stack_with(int (*xCheck)(void)){ quorateIsStackUsedUp = xCheck; }
          static int quorateIsTooDeep(Parse *pParse){
+           if( AtomicLoad(&pParse->db->u1.isInterrupted) ){
+             sqlite3ProgressCheck(pParse);
+             return 1;
+           }
            if( quorateIsStackUsedUp==0 || !quorateIsStackUsedUp() ) return 0;
            sqlite3ErrorMsg(pParse, \"the statement is nested too deeply, counting the views, \"
                                    \"triggers and generated columns that it uses\");

@@ -11,6 +11,7 @@ use serde_json::json;
 fn deep_query_gets_its_result_or_an_error_on_every_node() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 2);
+    nodes[0].run_ok(&["db", "config", "demo", "--statement-timeout", "600", "--yes"]);
     nodes[0].run_ok(&["sql", "demo", "CREATE TABLE one AS SELECT 0 AS a"]);
     let query = |count: usize| {
         let link = |n| format!(", c{n}(a) AS (SELECT a{} FROM c{})", "+1".repeat(500), n - 1);

@@ -26,11 +26,14 @@ fn run_all(copies: &mut Copies, statements: &[String]) {
 }
 
 fn with_one_row() -> Copies {
-    Copies::with(&[
+    let mut copies = Copies::with(&[
         "CREATE TABLE t(a)",
         "INSERT INTO t VALUES(0)",
         "CREATE VIEW v0 AS SELECT a FROM t",
-    ])
+    ]);
+    // The stack must end these statements, however slow the machine is.
+    copies.limits.time_ms = 600_000;
+    copies
 }
 
 #[test]
@@ -40,6 +43,17 @@ fn chained_expressions_get_their_result() {
             (with_one_row(), chained_query(8, &format!("a{}", "+1".repeat(500))));
         assert_eq!(query(&copies.follower, &sql), [[int(4_000)]]);
         assert_eq!(copies.run(&[&sql])[0].rows, [[int(4_000)]]);
+    });
+}
+
+#[test]
+fn expansion_of_views_ends_at_the_time_limit() {
+    on_worker(|| {
+        let mut copies = with_one_row();
+        let view = format!("CREATE VIEW v@ AS SELECT a{} AS a FROM v#", "+1".repeat(200));
+        run_all(&mut copies, &chain(200, &view));
+        copies.limits.time_ms = 50;
+        copies.rejects(&["INSERT INTO t SELECT a FROM v200"], SqlErrorKind::Timeout, "timed out");
     });
 }
 
@@ -75,7 +89,9 @@ fn nesting_of_any_kind_gets_its_result_or_an_error() {
             format!("SELECT * FROM f4 WHERE a MATCH '{}'", nested("(a NOT ", "b", ")", 100_000)),
         ];
         for sql in too_deep.chain(conditions).chain(others) {
-            if let Err(error) = read(&copies.follower, &[&sql]) {
+            let outcome =
+                copies.follower.reader().unwrap().query(&transaction(&[&sql]), &copies.limits);
+            if let Err(error) = outcome.unwrap().1.result {
                 assert_eq!(error.kind, SqlErrorKind::Statement, "{error}: {}", &sql[..80]);
             }
         }
