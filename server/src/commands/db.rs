@@ -169,6 +169,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             settings,
             target,
         } => {
+            settings.check()?;
             let initial = placement.added_to(db_config::read_settings(db_config.as_deref())?);
             let initial = settings.added_to(initial);
             let details = match (from, from_db) {

@@ -61,6 +61,7 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
             format!("'{name}' names a shard, but the configuration applies to the whole database");
         return Err(Failure::Usage(problem));
     };
+    args.settings.check()?;
     let client = Client::find(&args.target)?;
     let settings = match &args.file {
         Some(file) => read_settings(Some(file))?,
@@ -175,6 +176,17 @@ fn seconds(text: &str) -> Result<f64, &'static str> {
 impl SettingArgs {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Refuses flags of which one would be ignored.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let describes_feed = self.change_feed_tables.is_some()
+            || self.change_feed_max_age.or(self.change_feed_max_size).is_some();
+        if describes_feed && self.change_feed == Some(Switch::Off) {
+            let problem = "--change-feed off cannot be used with the feed's tables or limits";
+            return Err(Failure::Usage(problem.to_owned()));
+        }
+        Ok(())
     }
 
     /// `settings` with those of these flags that do not depend on the database's present ones.

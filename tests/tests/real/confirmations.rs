@@ -27,6 +27,8 @@ fn data_is_dropped_only_with_a_confirmation() {
         assert!(error.to_string().contains(effect), "{error}");
     }
     await_insert(node, 1, SETTLE_TIMEOUT);
+    let ignored = ["db", "config", "demo", "--change-feed", "off", "--change-feed-max-size", "5"];
+    node.run(&ignored).assert(2, &["tables or limits"]);
     node.run(&["db", "config", "demo", "--change-feed", "off", "--yes"])
         .assert(0, &["!!! the change feed of demo is deleted"]);
     node.run_ok(&["db", "drop", "demo", "--yes"]);
