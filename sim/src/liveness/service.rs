@@ -27,7 +27,7 @@ pub(crate) struct Service {
     owners: BTreeMap<LogId, (usize, u32)>,
     /// The latest configuration version, and the healed hosts that it lists as impaired.
     impaired: (ConfigVersion, BTreeSet<usize>),
-    /// The healed hosts whose probation has ended while changes are counted, with the shards that
+    /// The healed hosts whose probation may end while changes are counted, with the shards that
     /// each has since got back. That move is due, and does not count.
     returned: BTreeMap<usize, BTreeSet<LogId>>,
     naming: Naming,
@@ -144,6 +144,14 @@ impl Service {
         }
     }
 
+    /// Records that `host` has lost a shard through its silence. It is then on probation without a verdict,
+    /// until it has been on time for the failback delay.
+    pub(crate) fn record_outage(&mut self, host: usize, now: u64) {
+        if self.plan.minority != 0 && self.plan.heals(host) && now < self.plan.settled_at {
+            self.returned.entry(host).or_default();
+        }
+    }
+
     /// Records that `host` has been elected to lead a shard.
     pub(crate) fn record_election(&mut self, log: LogId, host: usize, now: u64) {
         let (owner, changes) = self.owners.entry(log).or_insert((host, 0));
@@ -174,5 +182,30 @@ impl Service {
                 format!("{log:?} changed its owner {changes} times")
             })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::Profile;
+
+    #[test]
+    fn shard_may_return_once_to_each_server_that_had_an_outage() {
+        let plans = (0..).filter_map(|seed| Profile::Liveness.plan(seed).liveness);
+        let mut plan = plans.take(100).find(|it| it.minority != 0).expect("a plan with a minority");
+        plan.minority = 1 << 4;
+        let is_settled = |outages: &[usize], owners: &[usize]| {
+            let mut service = Service { succeeded: 1, ..Service::new(plan, u64::MAX) };
+            outages.iter().for_each(|host| service.record_outage(*host, plan.healed_at));
+            owners
+                .iter()
+                .for_each(|host| service.record_election(LogId(1), *host, plan.settled_at));
+            service.check().is_ok()
+        };
+        assert!(is_settled(&[1, 2, 3], &[0, 1, 2, 3]));
+        assert!(!is_settled(&[], &[0, 1, 2, 3]));
+        assert!(!is_settled(&[1], &[0, 1, 0, 1, 0]));
+        assert!(!is_settled(&[4], &[0, 4, 0, 4]));
     }
 }

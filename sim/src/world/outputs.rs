@@ -7,7 +7,7 @@ use quorate_core::ClusterEvent;
 use quorate_core::ClusterInput;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_core::engine::SqlLimits;
-use quorate_core::node::PermitUpdate;
+use quorate_core::node::{PermitUpdate, TakeoverReason};
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
 use quorate_core::shard::CopyHash;
 use quorate_core::sql::{IdempotencyKey, Op, SessionId};
@@ -567,6 +567,13 @@ impl World {
                     }
                     Event::Cluster(ClusterEvent::Paused { .. }) => {
                         self.counts.add(Count::PausesNoticed)
+                    }
+                    Event::Owner { takeover: Some((former, TakeoverReason::Silent)), .. } => {
+                        if let Some((host, service)) =
+                            self.host_of(former).zip(self.service.as_mut())
+                        {
+                            service.record_outage(host, self.now);
+                        }
                     }
                     Event::Condition { report, .. } => {
                         if report.code == "backup_of_other_cluster" {
