@@ -27,8 +27,8 @@ use crate::transport::Link;
 /// The outcome of sending a statement once.
 pub(crate) type Attempt = std::result::Result<Rows, ConnectionError>;
 
-/// How often a series of queries checks that its file has not been replaced. A check takes a third as long as a local read.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_micros(200);
+/// How often a series of queries checks that its file has not been replaced. A check takes as long as a local read.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The access to the database that a statement needs.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -162,8 +162,7 @@ impl Link {
         if let Some(state) = statements.state.as_mut().filter(|it| it.application.is_none()) {
             state.application.clone_from(&self.database.plain_application);
         }
-        // Boxed, because the futures of a connection would otherwise each hold and copy this large one.
-        let mut response = Box::pin(self.send_once(op, statements.clone())).await;
+        let mut response = self.send_once(op, statements.clone()).await;
         // Only the shared client has seen the dropped database, and it has now forgotten that.
         if op.consistency() == Some(Consistency::AsConfigured)
             && let Some(RequestError::StaleToken { .. }) = response.reply.error()
@@ -239,6 +238,7 @@ impl Transport for Link {
         };
         let response = match held {
             Some(response) => response,
+            // Boxed, because the futures of a connection would otherwise each hold and copy this large one.
             None => Box::pin(self.request(&op, statements)).await,
         };
         self.snapshot.observe(&op, &response.reply);
