@@ -36,6 +36,6 @@ impl Hazard {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Consequence {
     pub(crate) kind: Hazard,
-    /// What would be lost.
+    /// A description of the loss.
     pub(crate) message: String,
 }

@@ -1,4 +1,4 @@
-//! Nobody gets in uninvited: generated passwords, the proxy's token, TLS, and settings that would
+//! Access control by default: generated passwords, the proxy's token, TLS, and settings that would
 //! otherwise be ignored.
 
 use std::fs::{self, Permissions};

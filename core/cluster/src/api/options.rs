@@ -17,8 +17,8 @@ pub struct ClusterOptions {
     pub release: Release,
     /// The name that, with the password, determines which nodes form a cluster.
     pub group: String,
-    /// Whether the password was made up for this node's owner, who has named none. A node that
-    /// rejects it then belongs to somebody else, and does not keep this one from bootstrapping.
+    /// Whether the password was generated for this node's Unix user, because none was given. A node
+    /// that rejects it then belongs to another user, and does not prevent this one from bootstrapping.
     pub generated_password: bool,
     /// The advertised addresses; [`Input::AddressesChanged`](super::Input::AddressesChanged)
     /// replaces them.

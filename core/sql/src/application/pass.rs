@@ -1,7 +1,7 @@
 //! Answers the calls of one run of a statement, and collects those that have no answer yet.
 //!
 //! A run that stopped at the first missing answer would take one request for each call. After a deterministic
-//! function it therefore goes on with NULL as a *placeholder*, to find the calls that are likely to follow:
+//! function it therefore continues with NULL as a *placeholder*, to find the calls that are likely to follow:
 //!
 //! - The number of placeholders is at most a multiple of the number of calls before the first. The engine
 //!   bounds the iterations of loops in the same way, because a placeholder may have made one endless.

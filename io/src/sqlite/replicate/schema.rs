@@ -103,7 +103,7 @@ impl Executor {
             for column in columns.collect::<Result<Vec<String>, _>>()?.iter().rev() {
                 let sql = format!("SELECT {} FROM main.{}", quoted(column), quoted(table));
                 let (compiled, is_too_deep) = stack::watching(|| executor.conn.prepare(&sql));
-                // SQLite's other errors, such as an unknown function, are for whoever reads the column.
+                // SQLite's other errors, such as an unknown function, are reported when the column is read.
                 if let Err(error) = compiled
                     && (is_too_deep || code_and_message(&error).0 != rusqlite::ffi::SQLITE_ERROR)
                 {

@@ -1,4 +1,4 @@
-//! What one client does to its connection, or deletes from its database, reaches no one else.
+//! A client's connection state and its deleted data are not visible to other clients.
 
 use super::*;
 use crate::sqlite::{adopt, purge_deleted_rows};
