@@ -30,14 +30,20 @@ pub(crate) struct Footprint {
     /// Whether it opens a transaction on the main database.
     pub(crate) holds_snapshot: bool,
     pub(crate) runs_triggers: bool,
+    /// Whether it may call a function after it has changed a counter of its connection.
+    pub(crate) counts_before_calls: bool,
 }
+
+/// The flag of an `Insert` that sets `last_insert_rowid()`.
+const SETS_LAST_ROWID: i64 = 0x20;
 
 impl Footprint {
     fn of(program: &[Vec<Value>]) -> Self {
         use Value::{Integer, Text};
-        let mut footprint = Self::default();
+        let (mut footprint, mut has_inserted) = (Self::default(), false);
         for instruction in program {
-            let [_, Text(opcode), Integer(p1), Integer(p2), Integer(p3), p4, ..] = &instruction[..]
+            let [_, Text(opcode), Integer(p1), Integer(p2), Integer(p3), p4, Integer(p5), ..] =
+                &instruction[..]
             else {
                 continue;
             };
@@ -45,6 +51,17 @@ impl Footprint {
                 |database, root| if database == 0 { Object::Tree(root) } else { Object::Temporary };
             let p4 = if let Text(p4) = p4 { p4.as_str() } else { "" };
             let is_counter = |name: &str| crate::special::COUNTERS.contains(&name);
+            match opcode.as_str() {
+                "Insert" => has_inserted |= p5 & SETS_LAST_ROWID != 0,
+                // Constants are computed first, although their code follows the end.
+                "Halt" if *p1 == 0 => has_inserted = false,
+                // Triggers and the actions of foreign keys are counted as soon as each has run.
+                "Program" | "VUpdate" => footprint.counts_before_calls = true,
+                "Function" | "Goto" | "Next" | "Prev" | "SorterNext" | "VNext" | "Yield" => {
+                    footprint.counts_before_calls |= has_inserted;
+                }
+                _ => {}
+            }
             match opcode.as_str() {
                 "Transaction" => footprint.holds_snapshot |= *p1 == 0,
                 "Init" => footprint.runs_triggers |= p4.starts_with("-- TRIGGER"),

@@ -29,6 +29,8 @@ pub(crate) enum Inner<'a> {
 pub(crate) struct Nesting {
     /// The statements that it is known not to notice.
     unnoticed: BTreeSet<Box<str>>,
+    /// Whether a counter may have changed by the time of a call.
+    counts_before_calls: bool,
     /// Whether it must fail.
     pub(crate) is_disturbed: bool,
 }
@@ -45,7 +47,9 @@ impl Nesting {
         let is_admitted = match inner {
             Inner::Read => outer.is_read_only(),
             // Drivers ask after each statement, including the harmless ones that a function has run.
-            Inner::Counter => outer.is_read_only() || !self.unnoticed.is_empty(),
+            Inner::Counter => {
+                outer.is_read_only() || !self.unnoticed.is_empty() && !self.counts_before_calls
+            }
             Inner::Write => outer.usage() == Use::Constant,
             Inner::Statement(inner) => match (inner.kind, inner.usage()) {
                 (Begin(_) | Commit | Rollback | Savepoint, _) if in_function => false,
@@ -81,6 +85,7 @@ impl Nesting {
         let changes_rows = matches!(writer.kind, StatementKind::Dml | StatementKind::With);
         let [written, read] = remote.footprints([&writer.shape, &reader.shape])?;
         let are_apart = reader.remote_sql().is_some() && changes_rows && !written.affects(&read);
+        self.counts_before_calls = written.counts_before_calls;
         self.unnoticed.extend(are_apart.then_some(pair));
         Ok(are_apart)
     }

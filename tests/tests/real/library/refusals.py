@@ -51,6 +51,13 @@ class Refusals(unittest.TestCase):
         self.db.create_function("total", 0, lambda: self.db.total_changes)
         self.refuses("counters", self.db.execute, "UPDATE jobs SET done = total()")
 
+    def test_counter_after_a_function_has_run_sql(self):
+        self.db.execute("CREATE TABLE IF NOT EXISTS other(a)")
+        self.db.create_function("previous", 0, lambda: self.db.execute("SELECT * FROM other").lastrowid)
+        self.refuses("counters", self.db.execute, "INSERT INTO jobs(done) SELECT previous() FROM jobs")
+        self.assertEqual(self.db.execute("INSERT INTO jobs(done) VALUES (previous()) ").lastrowid, 6)
+        self.assertEqual(self.db.execute("SELECT done FROM jobs WHERE id = 6").fetchall(), [(5,)])
+
     def test_write_between_the_calls_of_a_function(self):
         self.db.create_function("same", 1, lambda it: it)
         cursor = self.db.execute("SELECT same(id) FROM jobs")
