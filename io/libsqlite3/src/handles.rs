@@ -221,6 +221,10 @@ impl Handles {
         self.statements.get(&id).map(|it| &it.prepared)
     }
 
+    pub(crate) fn reports_read_only(&mut self, id: StmtPtr) -> Option<bool> {
+        Some(self.remote.reports_read_only(&self.statements.get(&id)?.prepared))
+    }
+
     /// The number of times that the statement's columns have changed.
     pub(crate) fn recompilations(&mut self, id: StmtPtr, resets: bool) -> Option<i32> {
         let count = &mut self.statements.get_mut(&id)?.prepared.recompilations;

@@ -40,8 +40,7 @@ impl Prepared {
         self.special.as_ref().map_or(Some(self.sql.as_str()), Special::query)
     }
 
-    /// The result of `sqlite3_stmt_readonly`. `BEGIN IMMEDIATE` and `BEGIN EXCLUSIVE` count as
-    /// writes, as they do in SQLite.
+    /// Whether it writes nothing. `BEGIN IMMEDIATE` and `BEGIN EXCLUSIVE` count as writes, as they do in SQLite.
     pub(crate) fn is_read_only(&self) -> bool {
         !self.shape.description.writes
             && !matches!(
@@ -116,6 +115,20 @@ impl RemoteConnection {
             is_unconfirmed,
             has_unconfirmed_origins: is_unconfirmed,
         })
+    }
+
+    /// The result of `sqlite3_stmt_readonly`, which for `EXPLAIN` is that of the explained statement.
+    pub(crate) fn reports_read_only(&mut self, statement: &Prepared) -> bool {
+        let sql = statement.sql.as_str();
+        let skipped = match statement.explain_mode() {
+            0 => return statement.is_read_only(),
+            1 => 1,
+            _ => 3,
+        };
+        let mut words = lexemes(sql).into_iter().filter(|it| it.token != Token::Semicolon);
+        let explained = words.nth(skipped).map_or("", |first| &sql[first.span.start..]);
+        // SQLite allows false for any statement that might write.
+        self.prepare(explained, false).is_ok_and(|it| it.is_read_only())
     }
 
     fn describe(

@@ -287,7 +287,7 @@ replace! {
         with_stmt(stmt, |it| Some(it.expanded_sql(stmt).as_deref().map_or(null_mut(), allocate)))
     }
     fn sqlite3_stmt_readonly(stmt: StmtPtr) -> c_int {
-        with_stmt(stmt, |it| Some(it.prepared(stmt)?.is_read_only().into()))
+        with_stmt(stmt, |it| Some(it.reports_read_only(stmt)?.into()))
     }
     fn sqlite3_stmt_isexplain(stmt: StmtPtr) -> c_int {
         with_stmt(stmt, |it| Some(it.prepared(stmt)?.explain_mode()))

@@ -70,6 +70,9 @@ int main(int count, char **arguments) {
     sqlite3 *db, *other;
     assert(count == 2 && sqlite3_open(arguments[1], &other) == SQLITE_OK);
     run(other, "CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+    /* EXPLAIN does not change whether a statement counts as read-only. */
+    assert(!sqlite3_stmt_readonly(prepare(other, "EXPLAIN DELETE FROM t")));
+    assert(sqlite3_stmt_readonly(prepare(other, "EXPLAIN QUERY PLAN SELECT * FROM t")));
     for (volatile int kind = 0; kind < KINDS; kind++) {
         sqlite3_open(arguments[1], &db);
         sqlite3_create_function(db, "leave", 0, SQLITE_UTF8, 0, (void *)leave, 0, 0);
