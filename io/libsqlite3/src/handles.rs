@@ -22,7 +22,7 @@ use crate::error::{Error, Result, code};
 use crate::execution::{Context, Execution};
 use crate::ffi::callbacks::{Callback, Step, event};
 use crate::ffi::system::{
-    Db, FileName, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OUTCOME, Stmt, StmtPtr,
+    Db, FileName, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OUTCOME, Row, Stmt, StmtPtr,
 };
 use crate::hooks::Hooks;
 use crate::nesting::{self, Inner};
@@ -50,7 +50,7 @@ pub(crate) struct Handles {
 struct Statement {
     prepared: Prepared,
     stand_in: Stmt,
-    row: Option<Stmt>,
+    row: Option<Row>,
     /// Present while the statement is on a row.
     cursor: Option<Cursor>,
     /// Present while it has paused for a callback, or has returned only a part of its rows.
@@ -240,7 +240,7 @@ impl Handles {
 
     /// The hidden statement that holds the current row.
     pub(crate) fn row(&self, id: StmtPtr) -> Option<StmtPtr> {
-        self.statements.get(&id)?.row.as_ref().map(Stmt::as_ptr)
+        self.statements.get(&id)?.row.as_ref().map(Row::as_ptr)
     }
 
     /// The statement's SQL with its bound parameters written as literals, for
@@ -300,11 +300,8 @@ impl Statement {
             }
             self.execution.take_if(|it| !it.has_passes_left());
         };
-        let row = match self.row.take().filter(|row| row.width() == values.len()) {
-            Some(row) => row,
-            None => db.prepare(&format!("SELECT {}", vec!["?"; values.len()].join(",")))?,
-        };
-        self.row.insert(row).restart_with(&values).map(|()| Step::Done(true))
+        self.row = Some(Row::new(db, self.row.take(), values)?);
+        Ok(Step::Done(true))
     }
 
     fn begin(&mut self, hooks: &Hooks) -> Result<Execution> {
@@ -326,7 +323,7 @@ impl Statement {
             let _ = remote.release_lock(id.address());
         }
         if execution.is_some() || cursor.is_some() {
-            self.row.iter().for_each(|row| _ = row.reset());
+            self.row.iter_mut().for_each(Row::leave);
             remote.close_query(id.address());
         }
         hooks.trace_end(id, &self.prepared.sql, self.started.take()?.elapsed())

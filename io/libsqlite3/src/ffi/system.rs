@@ -28,6 +28,7 @@ pub(crate) const LIMIT_VARIABLE_NUMBER: usize = 9;
 pub(super) const UTF8: u8 = 1;
 /// The destructor argument that makes SQLite copy a value.
 pub(super) const TRANSIENT: isize = -1;
+const STATIC: isize = 0;
 
 thread_local! {
     /// It has no destructor, so that connections stay usable in `atexit` handlers.
@@ -381,23 +382,24 @@ impl Stmt {
         }
     }
 
-    /// Binds `values`, and steps to the first row.
-    pub(crate) fn restart_with(&self, values: &[Value]) -> Result<()> {
-        self.bind(values)?;
-        self.expect(self.step(), code::ROW)
+    /// Resets the statement, and binds copies of `values` to its first parameters.
+    pub(super) fn bind(&self, values: &[Value]) -> Result<()> {
+        // SAFETY: SQLite copies them.
+        unsafe { self.bind_with(values, TRANSIENT) }
     }
 
-    /// Resets the statement, and binds `values` to its first parameters.
-    pub(super) fn bind(&self, values: &[Value]) -> Result<()> {
+    /// # Safety
+    /// With [`STATIC`], the values must stay unchanged while the statement runs.
+    unsafe fn bind_with(&self, values: &[Value], destructor: isize) -> Result<()> {
         self.reset();
         let stmt = self.0;
         for (at, value) in (1..).zip(values) {
-            // SAFETY: the statement is valid, and SQLite copies the given number of bytes.
+            // SAFETY: the statement is valid, and each value has the given number of bytes.
             let code = unsafe {
                 let text = |it: &[u8]| {
                     system!(sqlite3_bind_text64(
                         stmt => StmtPtr, at => c_int, it.as_ptr() => *const u8,
-                        it.len() as u64 => u64, TRANSIENT => isize, UTF8 => u8
+                        it.len() as u64 => u64, destructor => isize, UTF8 => u8
                     ) -> c_int)
                 };
                 match value {
@@ -414,7 +416,7 @@ impl Stmt {
                     Value::RawText(it) => text(it),
                     Value::Blob(it) => system!(sqlite3_bind_blob64(
                         stmt => StmtPtr, at => c_int, it.as_ptr() => *const u8,
-                        it.len() as u64 => u64, TRANSIENT => isize
+                        it.len() as u64 => u64, destructor => isize
                     ) -> c_int),
                 }
             };
@@ -437,6 +439,37 @@ impl Stmt {
 impl Drop for Stmt {
     fn drop(&mut self) {
         Self(self.0).finalize();
+    }
+}
+
+/// A `SELECT ?, ?, …` that presents a row to the program.
+pub(crate) struct Row {
+    stmt: Stmt,
+    /// The statement refers to these without a copy, so they are declared and dropped after it.
+    values: Vec<Value>,
+}
+
+impl Row {
+    /// Presents `values`, with the statement of the `former` row if that has the same width.
+    pub(crate) fn new(db: &Db, former: Option<Self>, values: Vec<Value>) -> Result<Self> {
+        let stmt = match former.filter(|it| it.values.len() == values.len()) {
+            Some(former) => former.stmt,
+            None => db.prepare(&format!("SELECT {}", vec!["?"; values.len()].join(",")))?,
+        };
+        let row = Self { stmt, values };
+        // SAFETY: the values change only after a reset, which does not read the former ones.
+        unsafe { row.stmt.bind_with(&row.values, STATIC)? };
+        row.stmt.expect(row.stmt.step(), code::ROW).map(|()| row)
+    }
+
+    pub(crate) fn as_ptr(&self) -> StmtPtr {
+        self.stmt.0
+    }
+
+    /// Leaves the row, so that all columns read as NULL.
+    pub(crate) fn leave(&mut self) {
+        self.stmt.reset();
+        self.values.fill(Value::Null);
     }
 }
 
