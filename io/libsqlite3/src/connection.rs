@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use quorate_client::pointer_file::PointerFile;
@@ -15,6 +15,7 @@ use crate::blob::Blobs;
 use crate::cluster::Database;
 use crate::cursor::Cursor;
 use crate::error::{Error, Result, code};
+use crate::ffi::process::coarse_time;
 use crate::ffi::system::StmtPtr;
 use crate::functions::Additions;
 use crate::open_queries::OpenQueries;
@@ -68,7 +69,7 @@ pub(crate) struct RemoteConnection {
     /// A number that grows whenever this connection may have changed data, or undone a change.
     pub(crate) writes: u64,
     /// Its value when `file` was last checked, and the time of that.
-    checked: (u64, Instant),
+    checked: (u64, Duration),
     in_flight: Option<InFlight>,
 }
 
@@ -90,7 +91,7 @@ impl RemoteConnection {
             additions: Additions::default(),
             has_new_additions: false,
             writes: 0,
-            checked: (0, Instant::now()),
+            checked: (0, coarse_time()),
             in_flight: None,
         })
     }
@@ -153,10 +154,11 @@ impl RemoteConnection {
             return Ok(true);
         }
         let (writes, at) = self.checked;
-        let is_due =
-            usage == Use::Write || writes != self.writes || at.elapsed() >= FILE_CHECK_INTERVAL;
+        let is_due = usage == Use::Write
+            || writes != self.writes
+            || coarse_time() >= at + FILE_CHECK_INTERVAL;
         if is_due && !self.has_transaction() {
-            self.checked = (self.writes, Instant::now());
+            self.checked = (self.writes, coarse_time());
             self.file.check_unchanged()?;
         }
         let has_snapshot = self.keep_snapshot_if_needed(id);

@@ -250,8 +250,8 @@ replace! {
     }
     fn sqlite3_step(stmt: StmtPtr) -> c_int {
         let db = stmt.db();
-        is_remote(db).then_some(())?;
-        let (code, event) = drive(db, |it, reply| it.step(stmt, reply)).unwrap_or((code::MISUSE, None));
+        let stepped = drive(db, |it, reply| it.step(stmt, reply));
+        let (code, event) = stepped.or_else(|| is_remote(db).then_some((code::MISUSE, None)))?;
         if let Some(callback) = event {
             callback.invoke();
         }
