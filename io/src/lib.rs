@@ -9,6 +9,8 @@
 #[cfg(feature = "node")]
 mod allocator;
 #[cfg(feature = "node")]
+mod aws;
+#[cfg(feature = "node")]
 pub mod backup;
 pub mod config;
 #[cfg(feature = "node")]

@@ -1,22 +1,22 @@
-//! The blocking HTTP client of the EC2 and Kubernetes providers.
+//! The blocking HTTP client of the EC2 and Kubernetes providers, and of AWS's credentials.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use ureq::http::{Request, Response};
-use ureq::tls::{RootCerts, TlsConfig};
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, AsSendBody};
 
 /// The default connect timeout and response timeout.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 
 /// Follows no redirects and uses no proxy, so credentials go only to the configured server.
 #[derive(Clone, Debug)]
-pub(super) struct HttpClient(Agent);
+pub(crate) struct HttpClient(Agent);
 
 impl HttpClient {
-    pub(super) fn new(roots: RootCerts, connect_timeout: Duration, read_timeout: Duration) -> Self {
+    pub(crate) fn new(roots: RootCerts, connect_timeout: Duration, read_timeout: Duration) -> Self {
         let tls = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .root_certs(roots);
@@ -33,7 +33,7 @@ impl HttpClient {
     }
 
     /// Sends the request and reads the whole response, regardless of its status.
-    pub(super) fn send(
+    pub(crate) fn send(
         &self,
         request: Request<impl AsSendBody>,
     ) -> Result<Response<Vec<u8>>, ureq::Error> {
@@ -47,4 +47,13 @@ impl HttpClient {
 pub(super) fn base_url(host_or_url: &str) -> String {
     let scheme = if host_or_url.contains("://") { "" } else { "https://" };
     format!("{scheme}{}", host_or_url.trim_end_matches('/'))
+}
+
+/// The certificates in a PEM file.
+pub(crate) fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
+    let certificate = |item| match item {
+        PemItem::Certificate(certificate) => Some(certificate),
+        _ => None,
+    };
+    parse_pem(pem).map_while(Result::ok).filter_map(certificate).collect()
 }

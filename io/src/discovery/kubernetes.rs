@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Request, Response};
-use ureq::tls::{PemItem, RootCerts, parse_pem};
+use ureq::tls::RootCerts;
 
 use super::http::{HttpClient, TIMEOUT, base_url};
 use super::{LookupResult, Provider, first_env};
@@ -131,13 +131,7 @@ fn root_certificates(configured: Option<&str>) -> Result<RootCerts, String> {
             Err(_) => return Ok(RootCerts::PlatformVerifier),
         },
     };
-    let certificates: Vec<_> = parse_pem(pem.as_bytes())
-        .map_while(Result::ok)
-        .filter_map(|item| match item {
-            PemItem::Certificate(certificate) => Some(certificate),
-            _ => None,
-        })
-        .collect();
+    let certificates = super::http::certificates(pem.as_bytes());
     if certificates.is_empty() {
         return Err("the Kubernetes CA certificate is not valid PEM; check ca-certificate".into());
     }

@@ -6,7 +6,7 @@
 
 mod dns;
 mod ec2;
-mod http;
+pub(crate) mod http;
 mod kubernetes;
 mod poller;
 

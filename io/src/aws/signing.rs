@@ -1,44 +1,22 @@
 //! Connects `reqsign`, which loads credentials and signs requests, to our HTTP client and to ring.
 //!
-//! The futures block: lookups run on a thread of their own.
+//! The futures block: run them on a thread of their own.
 
 use bytes::Bytes;
-use reqsign_aws_v4::{
-    Credential, DefaultCredentialProvider, RequestSigner, StaticCredentialProvider,
-};
 use reqsign_core::crypto::CryptoProvider;
-use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv, Result, Signer};
+use reqsign_core::{Context, Error, FileRead, HttpSend, Result};
 use ring::{digest, hmac};
 use serde_json::Value;
 use ureq::http::{Request, Response};
 
-use crate::config::AwsCredentials;
 use crate::discovery::http::HttpClient;
 
 pub(super) fn context(client: HttpClient) -> Context {
-    Context::new().with_env(OsEnv).with_file_read(Files).with_http_send(client).with_crypto(Ring)
-}
-
-/// A signer that caches its credentials and renews them before they expire.
-pub(super) fn signer(
-    context: Context,
-    source: &AwsCredentials,
-    region: &str,
-) -> Signer<Credential> {
-    let signer = RequestSigner::new("ec2", region);
-    let chain = DefaultCredentialProvider::builder().no_process().no_sso();
-    match source {
-        AwsCredentials::DefaultChain => Signer::new(context, chain.build(), signer),
-        AwsCredentials::Role => Signer::new(context, chain.no_env().no_profile().build(), signer),
-        AwsCredentials::Keys { access_key, secret_key } => {
-            let keys = StaticCredentialProvider::new(access_key.expose(), secret_key.expose());
-            Signer::new(context, keys, signer)
-        }
-    }
+    Context::new().with_file_read(Files).with_http_send(client).with_crypto(Ring)
 }
 
 /// The payload hash of a request. Unlike S3, EC2 does not accept unsigned payloads.
-pub(super) fn payload_hash(body: &str) -> Result<String> {
+pub(crate) fn payload_hash(body: &str) -> Result<String> {
     reqsign_core::hash::hex_sha256(&Ring, body.as_bytes())
 }
 

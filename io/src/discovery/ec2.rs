@@ -1,7 +1,5 @@
 //! EC2 discovery: the private addresses of running instances, from `DescribeInstances`.
 
-mod signing;
-
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -9,15 +7,18 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_executor::block_on;
-use reqsign_aws_v4::{Credential, IMDSv2CredentialProvider, IMDSv2RegionProvider};
-use reqsign_core::{ProvideCredential, Signer};
+use reqsign_aws_v4::{
+    Credential, IMDSv2CredentialProvider, IMDSv2RegionProvider, RequestSigner,
+    StaticCredentialProvider,
+};
+use reqsign_core::{Context, ProvideCredential, Signer};
 use serde::Deserialize;
 use ureq::http::{Request, Response};
-use ureq::tls::RootCerts;
 
 use super::http::{HttpClient, TIMEOUT, base_url};
-use super::{LookupResult, Provider, first_env};
-use crate::config::Ec2Config;
+use super::{LookupResult, Provider};
+use crate::aws::{self, Variables};
+use crate::config::{AwsCredentials, Ec2Config};
 use crate::lock;
 
 const PAGE_SIZE: &str = "100";
@@ -31,7 +32,6 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Ec2 {
     config: Ec2Config,
     ports: RangeInclusive<u16>,
-    client: HttpClient,
     /// Kept only after a successful lookup, so that corrected credentials are picked up.
     session: Mutex<Option<Session>>,
 }
@@ -41,6 +41,7 @@ pub(super) struct Ec2 {
 struct Session {
     region: String,
     url: String,
+    client: HttpClient,
     signer: Signer<Credential>,
 }
 
@@ -51,7 +52,7 @@ impl Provider for Ec2 {
 
     fn lookup(&self) -> LookupResult {
         let mut cached = lock(&self.session);
-        let session = cached.take().map_or_else(|| self.new_session(), Ok)?;
+        let session = cached.take().map_or_else(|| self.new_session(&Variables::new(&[])), Ok)?;
         let ips = self.instance_addresses(&session)?;
         if ips.is_empty() {
             let filters: Vec<_> =
@@ -70,31 +71,28 @@ impl Provider for Ec2 {
 
 impl Ec2 {
     pub(super) fn new(config: Ec2Config, default_port: u16) -> Self {
-        let client = HttpClient::new(
-            RootCerts::PlatformVerifier,
-            config.connect_timeout.unwrap_or(TIMEOUT),
-            config.read_timeout.unwrap_or(TIMEOUT),
-        );
         let ports = config.ports.clone().unwrap_or(default_port..=default_port);
-        Self { config, ports, client, session: Mutex::default() }
+        Self { config, ports, session: Mutex::default() }
     }
 
-    fn new_session(&self) -> Result<Session, String> {
-        let context = signing::context(self.client.clone());
+    fn new_session(&self, variables: &Variables) -> Result<Session, String> {
+        let limit = |it: Option<Duration>| it.unwrap_or(TIMEOUT);
+        let client = variables
+            .client(limit(self.config.connect_timeout), limit(self.config.read_timeout))?;
+        let context = variables.context(client.clone());
         let region = self.config.region.clone();
         let region = region
-            .or_else(|| first_env(&["AWS_REGION", "AWS_DEFAULT_REGION"]))
+            .or_else(|| variables.region().map(str::to_owned))
             .or_else(|| block_on(IMDSv2RegionProvider::new().resolve_region(&context)).ok()?)
             // Hazelcast's default.
             .unwrap_or_else(|| "us-east-1".to_owned());
         Ec2Config::check_region(&region)?;
         // Most files spell out the default host, which must not hide the environment's override.
-        let endpoint = self.config.endpoint.clone().filter(|host| host != "ec2.amazonaws.com");
-        let endpoint =
-            endpoint.or_else(|| first_env(&["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL"]));
+        let endpoint = self.config.endpoint.as_deref().filter(|host| *host != "ec2.amazonaws.com");
         Ok(Session {
-            url: endpoint_url(endpoint.as_deref(), &region),
-            signer: signing::signer(context, &self.config.credentials, &region),
+            url: endpoint_url(endpoint.or(variables.get("AWS_ENDPOINT_URL_EC2")), &region),
+            client,
+            signer: signer(context, &self.config.credentials, &region),
             region,
         })
     }
@@ -116,21 +114,18 @@ impl Ec2 {
     }
 
     fn describe_instances(&self, session: &Session, token: Option<&str>) -> Result<Page, String> {
-        let Session { url, signer, .. } = session;
+        let Session { url, client, signer, .. } = session;
         let body = self.request_body(token);
-        let hash = signing::payload_hash(&body).map_err(|error| error.to_string())?;
+        let hash = aws::payload_hash(&body).map_err(|error| error.to_string())?;
         let (mut head, body) = Request::post(format!("{url}/"))
             .header("content-type", "application/x-www-form-urlencoded; charset=utf-8")
             .header("x-amz-content-sha256", hash)
             .body(body)
             .map_err(|error| format!("invalid EC2 endpoint {url}: {error}"))?
             .into_parts();
-        // The library's message may quote a credential service's response.
-        block_on(signer.sign(&mut head, None)).map_err(|_| {
-            "no usable AWS credentials; attach an IAM role, or set AWS_ACCESS_KEY_ID and \
-             AWS_SECRET_ACCESS_KEY and remove iam-role"
-        })?;
-        let response = self.client.send(Request::from_parts(head, body)).map_err(|error| {
+        block_on(signer.sign(&mut head, None))
+            .map_err(|_| format!("{} and remove iam-role", aws::NO_CREDENTIALS))?;
+        let response = client.send(Request::from_parts(head, body)).map_err(|error| {
             format!("cannot reach the EC2 API at {url} ({error}); check the region and the network")
         })?;
         if !response.status().is_success() {
@@ -152,6 +147,21 @@ impl Ec2 {
             form.append_pair(&format!("Filter.{number}.Value.1"), value);
         }
         form.finish()
+    }
+}
+
+/// A signer that caches its credentials and renews them before they expire.
+fn signer(context: Context, source: &AwsCredentials, region: &str) -> Signer<Credential> {
+    let signer = RequestSigner::new("ec2", region);
+    match source {
+        AwsCredentials::DefaultChain => Signer::new(context, aws::chain().build(), signer),
+        AwsCredentials::Role => {
+            Signer::new(context, aws::chain().no_env().no_profile().build(), signer)
+        }
+        AwsCredentials::Keys { access_key, secret_key } => {
+            let keys = StaticCredentialProvider::new(access_key.expose(), secret_key.expose());
+            Signer::new(context, keys, signer)
+        }
     }
 }
 
@@ -193,8 +203,9 @@ pub(super) fn is_instance_with_role() -> bool {
     {
         return false;
     }
-    let client = HttpClient::new(RootCerts::PlatformVerifier, DETECTION_TIMEOUT, DETECTION_TIMEOUT);
-    let context = signing::context(client);
+    let variables = Variables::new(&[]);
+    let Ok(client) = variables.client(DETECTION_TIMEOUT, DETECTION_TIMEOUT) else { return false };
+    let context = variables.context(client);
     matches!(block_on(IMDSv2CredentialProvider::new().provide_credential(&context)), Ok(Some(_)))
 }
 
@@ -233,6 +244,13 @@ impl Instance {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_endpoint_of_a_store_does_not_redirect_discovery() {
+        let variables = [("AWS_REGION", "eu-west-1"), ("AWS_ENDPOINT_URL", "http://store.test")];
+        let session = Ec2::new(Ec2Config::default(), 1).new_session(&Variables::new(&variables));
+        assert_eq!(session.expect("a session").url, "https://ec2.eu-west-1.amazonaws.com");
+    }
 
     #[test]
     fn the_region_is_inserted_only_into_a_generic_host() {

@@ -1,0 +1,81 @@
+//! AWS's standard variables and its chain of credentials, for the backup store and for EC2 discovery.
+
+mod signing;
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use reqsign_aws_v4::{DefaultCredentialProvider, DefaultCredentialProviderBuilder};
+use reqsign_core::{Context, StaticEnv};
+use ureq::tls::{Certificate, RootCerts};
+
+pub(crate) use self::signing::payload_hash;
+use crate::discovery::http::{HttpClient, certificates};
+
+/// Names the endpoint of an S3-compatible store. AWS's own tools would send all services there, but such a
+/// store has neither instances nor roles.
+const STORE_ENDPOINT: &str = "AWS_ENDPOINT_URL";
+
+/// The advice if the chain finds nothing. The library's message may quote a credential service's response.
+pub(crate) const NO_CREDENTIALS: &str = "no usable AWS credentials; attach an IAM role, or set \
+                                         AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+
+/// The `AWS_*` variables that are set. An empty one is not, because templates and Compose files leave many.
+#[derive(Clone)]
+pub(crate) struct Variables(HashMap<String, String>);
+
+impl Variables {
+    /// Those of this process, followed by the `further` names and values.
+    pub(crate) fn new(further: &[(&str, &str)]) -> Self {
+        let own = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let all = own.chain(further.iter().map(|(name, value)| ((*name).into(), (*value).into())));
+        Self(all.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()).collect())
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.0.iter()
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    pub(crate) fn region(&self) -> Option<&str> {
+        self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"))
+    }
+
+    pub(crate) fn store_endpoint(&self) -> Option<&str> {
+        self.get("AWS_ENDPOINT_URL_S3").or_else(|| self.get(STORE_ENDPOINT))
+    }
+
+    /// The certificates that replace the system's.
+    pub(crate) fn ca_bundle(&self) -> Result<Option<Vec<Certificate<'static>>>, String> {
+        let Some(path) = self.get("AWS_CA_BUNDLE") else { return Ok(None) };
+        let pem = std::fs::read(path).map_err(|error| format!("AWS_CA_BUNDLE {path}: {error}"))?;
+        let found = certificates(&pem);
+        match found.is_empty() {
+            true => Err(format!("AWS_CA_BUNDLE {path} has no certificate in PEM format")),
+            false => Ok(Some(found)),
+        }
+    }
+
+    /// A client for AWS's services.
+    pub(crate) fn client(&self, connect: Duration, read: Duration) -> Result<HttpClient, String> {
+        let bundle = self.ca_bundle()?;
+        let roots = bundle.map_or(RootCerts::PlatformVerifier, |it| RootCerts::new_with_certs(&it));
+        Ok(HttpClient::new(roots, connect, read))
+    }
+
+    /// The surroundings in which the [`chain`] looks for credentials. Its futures block.
+    pub(crate) fn context(&self, client: HttpClient) -> Context {
+        let mut envs = self.0.clone();
+        envs.remove(STORE_ENDPOINT);
+        signing::context(client).with_env(StaticEnv { home_dir: std::env::home_dir(), envs })
+    }
+}
+
+/// The variables, the shared profile, a web identity token, the container's endpoint and the instance's role.
+pub(crate) fn chain() -> DefaultCredentialProviderBuilder {
+    DefaultCredentialProvider::builder().no_process().no_sso()
+}
