@@ -146,6 +146,9 @@ pub struct ExecuteResult {
     /// The changes of the successful transactions, for [`Engine::apply`]. If empty, nothing was
     /// written and no transaction is left open.
     pub effects: Bytes,
+    /// The length of the effects after each outcome. The effects up to any of these can be applied alone.
+    /// Empty if the engine does not tell.
+    pub ends: Vec<u64>,
     /// The number of further bytes of effects, which [`Engine::read_spool`] returns.
     pub spooled: u64,
     /// The disk space that the changes take in a copy. Present if there are effects and
@@ -157,7 +160,7 @@ impl ExecuteResult {
     /// The result of transactions that changed nothing.
     #[must_use]
     pub fn without_effects(outcomes: Vec<Outcome>) -> Self {
-        Self { outcomes, effects: Bytes::new(), spooled: 0, footprint: None }
+        Self { outcomes, effects: Bytes::new(), ends: Vec::new(), spooled: 0, footprint: None }
     }
 }
 

@@ -67,6 +67,8 @@ pub struct ShardPolicy {
     pub awaits_start: bool,
     /// Whether every server waits for the lease of a former owner, so that an owner may take one.
     pub has_leases: bool,
+    /// Whether every server can read the [authors](super::Author) of an entry.
+    pub has_authors: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a
     /// caretaker, which may not insert.
     pub static_owner: Option<StaticOwner>,

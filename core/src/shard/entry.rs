@@ -15,6 +15,32 @@ struct Header<Records> {
     time: Option<Stamp>,
     /// `None` if the entry changes no session.
     sessions: Option<Records>,
+    /// The transactions that have written, in order. Only an entry with a time has them, and only from
+    /// [`SAFE_DEFAULTS`](crate::ClusterVersion::SAFE_DEFAULTS) on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    authors: Vec<Author>,
+}
+
+/// Marks one transaction in the effects of an entry, so that it can be found in a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Author {
+    /// The length of the effects up to the end of the transaction.
+    pub end: u64,
+    /// The name of its user; `None` for an admin token.
+    pub user: Option<String>,
+}
+
+/// The labels by which a backup is searched.
+#[derive(Default, Debug)]
+pub(super) struct Labels {
+    pub time: Option<Stamp>,
+    pub authors: Vec<Author>,
+}
+
+impl From<Option<Stamp>> for Labels {
+    fn from(time: Option<Stamp>) -> Self {
+        Self { time, authors: Vec::new() }
+    }
 }
 
 /// What an entry does. See [`EntryContent`].
@@ -67,24 +93,31 @@ pub(super) enum EntryContent {
 
 fn assemble(
     kind: Kind,
-    time: Option<Stamp>,
+    labels: impl Into<Labels>,
     records: Option<&SessionRecords>,
     effects: &[u8],
 ) -> Bytes {
-    let header = Header { kind, time, sessions: records.filter(|records| !records.is_empty()) };
-    let header = quorate_codec::encode(&header);
+    let Labels { time, authors } = labels.into();
+    let sessions = records.filter(|records| !records.is_empty());
+    let header = quorate_codec::encode(&Header { kind, time, sessions, authors });
     [&header[..], effects].concat().into()
 }
 
 /// Encodes a batch's session records and effects.
-pub(super) fn encode(time: Option<Stamp>, records: &SessionRecords, effects: &[u8]) -> Bytes {
-    assemble(Kind::Effects, time, Some(records), effects)
+pub(super) fn encode(labels: impl Into<Labels>, records: &SessionRecords, effects: &[u8]) -> Bytes {
+    assemble(Kind::Effects, labels, Some(records), effects)
 }
 
 /// Encodes a batch that has only effects.
 #[must_use]
 pub fn effects_entry(effects: &[u8]) -> Bytes {
-    assemble(Kind::Effects, None, None, effects)
+    labeled_entry(None, Vec::new(), effects)
+}
+
+/// The same, with the labels of a shard that is backed up.
+#[must_use]
+pub fn labeled_entry(time: Option<Stamp>, authors: Vec<Author>, effects: &[u8]) -> Bytes {
+    assemble(Kind::Effects, Labels { time, authors }, None, effects)
 }
 
 /// Encodes a chunk entry.
@@ -93,8 +126,12 @@ pub(super) fn chunk(number: u64, effects: &[u8]) -> Bytes {
 }
 
 /// Encodes the commit entry of a run.
-pub(super) fn commit(time: Option<Stamp>, run: RunSummary, records: &SessionRecords) -> Bytes {
-    assemble(Kind::Commit(run), time, Some(records), &[])
+pub(super) fn commit(
+    labels: impl Into<Labels>,
+    run: RunSummary,
+    records: &SessionRecords,
+) -> Bytes {
+    assemble(Kind::Commit(run), labels, Some(records), &[])
 }
 
 /// Encodes a verification mark.
@@ -119,6 +156,12 @@ fn kind_and_time(data: &[u8]) -> Option<(Kind, Option<Stamp>)> {
 #[must_use]
 pub fn commit_time(data: &Bytes) -> Option<Stamp> {
     kind_and_time(data)?.1
+}
+
+/// The transactions that have written in an entry, or in the run that it commits. Empty if they are not known.
+#[must_use]
+pub fn authors(data: &Bytes) -> Vec<Author> {
+    quorate_codec::take::<Header<SessionRecords>>(data).map(|it| it.0.authors).unwrap_or_default()
 }
 
 /// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.

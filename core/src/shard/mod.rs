@@ -93,7 +93,8 @@ pub use api::{
 };
 pub use copy::{LocalCopy, RestoreInstall};
 pub use entry::{
-    commit_time, effects, effects_entry, is_chunk, is_mark, records, restore_entry, restored_stage,
+    Author, authors, commit_time, effects, effects_entry, is_chunk, is_mark, labeled_entry,
+    records, restore_entry, restored_stage,
 };
 pub use identity::CopyIdentity;
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};

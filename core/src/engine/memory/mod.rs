@@ -385,7 +385,7 @@ impl MemoryEngine {
             enlarges: self.used_bytes() > self.file_bytes,
             free_page_bytes: self.file_bytes.saturating_sub(self.used_bytes()),
         });
-        ExecuteResult { outcomes, effects, spooled, footprint }
+        ExecuteResult { outcomes, effects, ends: Vec::new(), spooled, footprint }
     }
 
     fn add_to_checksum(&mut self, changes: &[Change]) {

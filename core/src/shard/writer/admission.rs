@@ -224,7 +224,9 @@ impl Writer {
         if bytes > effects.len() as u64 {
             self.start_run(cx, batch, effects);
         } else {
-            self.propose_batch(cx, batch, |time, records| entry::encode(time, records, &effects));
+            self.propose_batch(cx, batch, |labels, records| {
+                entry::encode(labels, records, &effects)
+            });
         }
     }
 

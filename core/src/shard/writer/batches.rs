@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use super::interactive::is_held_back;
 use super::{ExecutedBatch, ExecutingBatch, UPKEEP_REQUEST, Writer, WriterAction, WriterContext};
-use crate::backup::Stamp;
 use crate::engine::{ExecuteResult, SqlLimits};
 use crate::ids::Index;
 use crate::marks::sometimes;
@@ -15,7 +14,7 @@ use crate::raft::ProposeError;
 use crate::shard::api::{EngineCallKind, ShardRequest, WriteOutcome};
 use crate::shard::batch::{ExecutedWrite, WriteBatch};
 use crate::shard::copy::PendingEngineCall;
-use crate::shard::entry;
+use crate::shard::entry::{self, Author, Labels};
 use crate::shard::environment::{not_owner, write_quorum_error};
 use crate::shard::session::DedupResult;
 use crate::shard::transactions::EndGate;
@@ -265,7 +264,7 @@ impl Writer {
             unreachable!("an execute call belongs to a batch");
         };
         let cancelled = writes.is_empty();
-        let ExecuteResult { mut outcomes, effects, spooled, footprint } = executed;
+        let ExecuteResult { mut outcomes, effects, ends, spooled, footprint } = executed;
         self.schema_gate.merge_errors(&writes, &mut outcomes);
         let timed_out = |outcome: &mut Outcome| {
             outcome.error().is_some_and(|error| error.kind == SqlErrorKind::Timeout)
@@ -284,7 +283,8 @@ impl Writer {
             return;
         }
         let bytes = effects.len() as u64 + spooled;
-        let batch = ExecutedBatch { writes, outcomes, time, bytes, answered: BTreeSet::new() };
+        let batch =
+            ExecutedBatch { writes, outcomes, ends, time, bytes, answered: BTreeSet::new() };
         self.admit(cx, batch, effects, footprint);
     }
 
@@ -293,7 +293,7 @@ impl Writer {
         &mut self,
         cx: &mut WriterContext,
         batch: ExecutedBatch,
-        encode: impl FnOnce(Option<Stamp>, &SessionRecords) -> Bytes,
+        encode: impl FnOnce(Labels, &SessionRecords) -> Bytes,
     ) {
         assert!(self.is_engine_free(cx.transactions), "nothing runs between a batch and its entry");
         let bytes = batch.bytes;
@@ -303,7 +303,11 @@ impl Writer {
         records.evicted = cx.copy.sessions().evictions(&records, cx.env.limits.sessions_max);
         sometimes!(!records.evicted.is_empty(), SessionEvicted);
         let has_changes = bytes > 0 || !records.is_empty();
-        let proposed = has_changes.then(|| cx.raft.propose(encode(cx.env.wall, &records)));
+        let mut labels = Labels::from(cx.env.wall);
+        if labels.time.is_some() && cx.env.policy.has_authors && bytes > 0 {
+            labels.authors = batch.authors();
+        }
+        let proposed = has_changes.then(|| cx.raft.propose(encode(labels, &records)));
         let at = match proposed {
             None => cx.copy.position(),
             Some(Ok((index, term))) => Position { index, term },
@@ -383,6 +387,20 @@ impl Writer {
             // If the proposal fails, the peer will ask again.
             let _proposed = cx.raft.propose(empty_batch);
         }
+    }
+}
+
+impl ExecutedBatch {
+    /// The transactions that have effects. Empty if the engine has not told them apart.
+    fn authors(&self) -> Vec<Author> {
+        let whole = [self.bytes];
+        let ends = if self.writes.len() == 1 { &whole[..] } else { &self.ends };
+        let mut start = 0;
+        let author = |(write, end): (&ShardRequest, &u64)| {
+            let user = || write.transaction.caller.as_ref().map(|it| it.name().to_owned());
+            (std::mem::replace(&mut start, *end) < *end).then(|| Author { end: *end, user: user() })
+        };
+        self.writes.iter().zip(ends).filter_map(author).collect()
     }
 }
 

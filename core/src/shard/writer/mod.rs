@@ -75,6 +75,8 @@ struct ExecutedBatch {
     writes: Vec<ShardRequest>,
     /// The outcome of each write.
     outcomes: Vec<Outcome>,
+    /// See [`ExecuteResult::ends`](crate::engine::ExecuteResult::ends).
+    ends: Vec<u64>,
     /// The log time at which it ran.
     time: u64,
     /// The size of its effects.

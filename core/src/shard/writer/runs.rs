@@ -117,7 +117,7 @@ impl Writer {
             }
         }
         batch.bytes = 0;
-        self.propose_batch(cx, batch, |time, records| entry::encode(time, records, &[]));
+        self.propose_batch(cx, batch, |labels, records| entry::encode(labels, records, &[]));
     }
 
     /// Handles the next chunk from the engine's spool.
@@ -179,7 +179,7 @@ impl Writer {
     fn propose_run_commit(&mut self, cx: &mut WriterContext, summary: RunSummary) {
         let own_start = cx.copy.take_own_run();
         let Some(batch) = self.take_outgoing_run(cx) else { return };
-        self.propose_batch(cx, batch, |time, records| entry::commit(time, summary, records));
+        self.propose_batch(cx, batch, |labels, records| entry::commit(labels, summary, records));
         if self.open.is_some()
             && let Some(start) = own_start
         {

@@ -348,6 +348,7 @@ impl Executor {
                 let error = SqlError { statement: txn.count, ..error };
                 Ok(BatchOutput {
                     outcomes: vec![Err(error).into()],
+                    ends: Vec::new(),
                     effects: CapturedEffects::default(),
                 })
             }
@@ -398,6 +399,10 @@ impl Executor {
         let effects = self.take_effects()?;
         let report = |image| StateChange { temp: Some(image), ..self.counters.current().report() };
         let state = self.temp.new_image.take().map(report);
-        Ok(BatchOutput { outcomes: vec![Outcome { result: Ok(Vec::new()), state }], effects })
+        Ok(BatchOutput {
+            outcomes: vec![Outcome { result: Ok(Vec::new()), state }],
+            ends: Vec::new(),
+            effects,
+        })
     }
 }

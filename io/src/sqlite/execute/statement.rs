@@ -368,7 +368,7 @@ fn check_names(prepared: &CachedStatement<'_>, named: &[(String, Value)]) -> Res
     Ok(())
 }
 
-fn borrowed(value: &Value) -> ValueRef<'_> {
+pub(crate) fn borrowed(value: &Value) -> ValueRef<'_> {
     match value {
         Value::Null => ValueRef::Null,
         Value::Integer(integer) => ValueRef::Integer(*integer),

@@ -38,6 +38,8 @@ use quorate_core::sql::lexer::{Token, Tokens, first_word};
 /// The result of a batch.
 pub(crate) struct BatchOutput {
     pub(crate) outcomes: Vec<Outcome>,
+    /// See [`ExecuteResult::ends`](quorate_core::engine::ExecuteResult::ends).
+    pub(crate) ends: Vec<u64>,
     /// Empty if nothing was written, in which case no SQLite transaction is open.
     pub(crate) effects: CapturedEffects,
 }
@@ -65,8 +67,8 @@ struct OversizedFts {
 /// How one pass over the transactions ended.
 enum PassResult {
     /// The outcomes so far. Any remaining transactions are deferred because of the size or time
-    /// limit.
-    Done(Vec<Outcome>),
+    /// limit. With each outcome, the length of the effects after it.
+    Done(Vec<Outcome>, Vec<u64>),
     /// The transaction at this index rolled back the earlier ones.
     RolledBack(usize, Option<Outcome>),
 }
@@ -85,15 +87,15 @@ impl Executor {
         let mut last_error = None;
         // After a full rollback, rerun only the transactions before the one that caused it. That
         // one gets its error, and later transactions are deferred to the next call.
-        let outcomes = loop {
+        let (outcomes, ends) = loop {
             match self.run_pass(&transactions[..count], limits)? {
-                PassResult::Done(mut outcomes) => {
+                PassResult::Done(mut outcomes, ends) => {
                     if let Some(error) = last_error
                         && outcomes.len() == count
                     {
                         outcomes.push(error);
                     }
-                    break outcomes;
+                    break (outcomes, ends);
                 }
                 PassResult::RolledBack(index, error) => {
                     self.reset_after_rollback(foreign_keys)?;
@@ -104,7 +106,7 @@ impl Executor {
         };
         self.last_change.on_executed(&transactions[..outcomes.len()]);
         let effects = self.take_effects()?;
-        Ok(BatchOutput { outcomes, effects })
+        Ok(BatchOutput { outcomes, ends, effects })
     }
 
     pub(crate) fn update_length_limit(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
@@ -133,6 +135,7 @@ impl Executor {
         self.capture().start(limits);
         self.begin()?;
         let mut outcomes = Vec::with_capacity(transactions.len());
+        let mut ends = Vec::with_capacity(transactions.len());
         let started = Instant::now();
         for (index, transaction) in transactions.iter().enumerate() {
             if index > 0 && started.elapsed() >= Duration::from_millis(limits.batch_ms) {
@@ -160,11 +163,12 @@ impl Executor {
                 }
             }
             let capture = self.capture();
+            ends.push(if capture.is_empty() { 0 } else { capture.size() });
             if is_alone || capture.needs_normalizing() || capture.exceeds_limit() {
                 break;
             }
         }
-        Ok(PassResult::Done(outcomes))
+        Ok(PassResult::Done(outcomes, ends))
     }
 
     pub(crate) fn begin(&mut self) -> Result<(), Fault> {

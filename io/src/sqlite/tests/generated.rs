@@ -371,6 +371,7 @@ impl CopySet {
                     footprint: None,
                     outcomes: Vec::new(),
                     effects: Vec::new().into(),
+                    ends: Vec::new(),
                     spooled: 0,
                 };
             }
