@@ -78,6 +78,7 @@ mod replicate;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod vacuum;
 
 use std::path::{Path, PathBuf};
@@ -141,6 +142,8 @@ pub use local::LocalReader;
 pub use replicate::effects::EffectChange;
 pub(crate) use replicate::outline;
 pub use summary::SqlSummary;
+pub(crate) use undo::Summarizer;
+pub use undo::{Conflicts, RowCounts, Summary, TablePlan, Undo, UndoError};
 
 /// Opens a connection that bypasses the engine. The allocator is installed first, because that is
 /// impossible once SQLite is in use, and later tests in the process would fail.

@@ -14,7 +14,7 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Error};
 
 use super::catalog::{BUMP_VERSION, RELOAD};
-use super::effects::{DecodeError, Decoder, DecoderState, RowKey, Segment, Statistics, TRUNCATED};
+use super::effects::{DecodeError, RowKey, Segment, SegmentStream, Statistics};
 use super::spool::Spool;
 use super::tables::{TableError, TableInfo, quoted};
 use super::{effects, sequences};
@@ -35,8 +35,7 @@ const CHILDREN_OF_GENERATED_KEYS: &str = r#"
         k."from" IN (SELECT name FROM pragma_table_xinfo(t.name) WHERE hidden > 1)
         OR k."to" COLLATE NOCASE IN (SELECT name FROM pragma_table_xinfo(k."table") WHERE hidden > 1))"#;
 
-/// The bytes of spooled effects that are staged at a time, and the buffer capacity that is kept
-/// after a large row.
+/// The bytes of spooled effects that are staged at a time.
 const BLOCK_BYTES: usize = 1024 * 1024;
 
 /// The connection that applies effects, and its cached table information.
@@ -54,11 +53,8 @@ pub(crate) struct ApplyStream {
     /// The copy's settings after the segments so far.
     pub(crate) meta: Meta,
     pub(crate) applied: ApplySummary,
-    /// `None` before the version byte.
-    decoder: Option<DecoderState>,
+    segments: SegmentStream,
     targets: Vec<Arc<TargetTable>>,
-    /// The start of a segment whose end has not arrived yet.
-    partial: Vec<u8>,
 }
 
 impl ApplyStream {
@@ -66,15 +62,14 @@ impl ApplyStream {
         Self {
             meta,
             applied: ApplySummary::default(),
-            decoder: None,
+            segments: SegmentStream::default(),
             targets: Vec::new(),
-            partial: Vec::new(),
         }
     }
 
     /// Checks that the effects ended at a segment boundary.
     pub(crate) fn check_complete(&self) -> Result<(), ApplyError> {
-        if self.partial.is_empty() { Ok(()) } else { Err(TRUNCATED.into()) }
+        Ok(self.segments.check_complete()?)
     }
 }
 
@@ -286,44 +281,8 @@ impl Applier {
         stream: &mut ApplyStream,
         bytes: &[u8],
     ) -> Result<(), ApplyError> {
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        let mut partial = std::mem::take(&mut stream.partial);
-        if partial.is_empty() {
-            let used = memory::internal(|| self.apply_segments(bytes, stream))?;
-            partial.extend_from_slice(&bytes[used..]);
-        } else {
-            partial.extend_from_slice(bytes);
-            let used = memory::internal(|| self.apply_segments(&partial, stream))?;
-            if used > 0 {
-                partial.drain(..used);
-                partial.shrink_to(BLOCK_BYTES);
-            }
-        }
-        stream.partial = partial;
-        Ok(())
-    }
-
-    /// Applies the complete segments at the start of `bytes`, and returns their length.
-    fn apply_segments(
-        &mut self,
-        bytes: &[u8],
-        stream: &mut ApplyStream,
-    ) -> Result<usize, ApplyError> {
-        let ApplyStream { meta, applied, decoder: state, targets, .. } = stream;
-        let mut decoder = match state.take() {
-            Some(state) => Decoder::resume(bytes, state),
-            None => Decoder::new(bytes)?,
-        };
-        let mut used = bytes.len() - decoder.rest().len();
-        loop {
-            let segment = match decoder.next() {
-                Ok(Some(segment)) => segment,
-                Ok(None) | Err(TRUNCATED) => break,
-                Err(error) => return Err(error.into()),
-            };
-            used = bytes.len() - decoder.rest().len();
+        let ApplyStream { meta, applied, segments, targets } = stream;
+        let apply = |segment: Segment<'_>| {
             match segment {
                 Segment::Table { name, columns, key_columns } => {
                     self.statistics_changed |= STATISTICS.contains(&name);
@@ -365,9 +324,9 @@ impl Applier {
                     applied.schema_changed = true;
                 }
             }
-        }
-        *state = Some(decoder.into_state());
-        Ok(used)
+            Ok(())
+        };
+        memory::internal(|| segments.feed(bytes, apply))
     }
 
     /// A script that rewrites rows computes their STORED columns, as it did on the owner.

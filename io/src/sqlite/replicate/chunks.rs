@@ -27,17 +27,17 @@ impl SqliteEngine {
         batch: BatchOutput,
         limits: &SqlLimits,
     ) -> Result<ExecuteResult, Fault> {
-        let BatchOutput { outcomes, effects } = batch;
+        let BatchOutput { outcomes, ends, effects } = batch;
         let CapturedEffects { spool, exceeds_entry } = effects;
         if exceeds_entry {
             let total = spool.len();
             self.spool = Some(SpoolReader { spool, offset: 0 });
             let effects = self.next_chunk(HEAD_BYTES.min(limits.effect_bytes))?;
             let spooled = total - effects.len() as u64;
-            return Ok(ExecuteResult { outcomes, effects, spooled, footprint: None });
+            return Ok(ExecuteResult { outcomes, effects, ends, spooled, footprint: None });
         }
         let bytes = spool.into_vec().map_err(|error| io_fault(&self.path, &error))?;
-        Ok(ExecuteResult { outcomes, effects: bytes.into(), spooled: 0, footprint: None })
+        Ok(ExecuteResult { outcomes, effects: bytes.into(), ends, spooled: 0, footprint: None })
     }
 
     pub(crate) fn next_chunk(&mut self, bytes: usize) -> Result<Bytes, Fault> {

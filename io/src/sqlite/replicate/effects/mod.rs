@@ -11,13 +11,15 @@
 
 mod decode;
 mod rows;
+mod stream;
 
 use rusqlite::types::ValueRef;
 
 use crate::sqlite::auto_vacuum::AutoVacuum;
 
-pub(crate) use decode::{DecodeError, Decoder, DecoderState, TRUNCATED};
+pub(crate) use decode::{DecodeError, Decoder};
 pub use rows::EffectChange;
+pub(crate) use stream::SegmentStream;
 
 /// The only format version that is written or read.
 pub(crate) const VERSION: u8 = 1;
