@@ -752,6 +752,40 @@ paths:
       responses:
         "202": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
+  /admin/backups:
+    get:
+      operationId: listBackups
+      summary: The timelines in this node's backup store, including those of dropped databases
+      description: Lists the store, like `quorate backups list --json`. It needs no quorum. Empty without `--backup-to`.
+      x-role: admin
+      responses:
+        "200":
+          description: The timelines.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  properties:
+                    database: { type: string }
+                    shard: { type: string }
+                    timeline: { type: string }
+                    ended: { enum: [dropped, continued, null] }
+                    snapshots: { type: integer }
+                    segments: { type: integer }
+                    newest_snapshot_lsn: { type: [integer, "null"] }
+                    ranges:
+                      type: array
+                      description: The restorable points. All bounds are inclusive.
+                      items:
+                        type: object
+                        properties:
+                          first_lsn: { type: integer }
+                          last_lsn: { type: integer }
+                          from: { type: string }
+                          until: { type: string }
+        default: { $ref: "#/components/responses/Error" }
   /admin/archives:
     get:
       operationId: listArchives

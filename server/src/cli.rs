@@ -107,7 +107,7 @@ pub(crate) enum Command {
     Sync(SyncArgs),
     /// Back up a database to a file, without blocking writes
     Backup(Backup),
-    /// List or verify continuous backups, add a snapshot to them or change their keys
+    /// List, search or verify continuous backups, undo a transaction, or change their keys
     #[command(subcommand)]
     Backups(Backups),
     /// Replace the contents of a database or shard with a backup

@@ -98,6 +98,8 @@ pub(crate) struct Archiver {
     pruning: Option<SnapshotName>,
     upload: Attempts,
     maintenance: Attempts,
+    /// Pruning takes the place of a snapshot while it runs, but its failures delay none.
+    prunes: Attempts,
     next_segment: Time,
     /// Future watermarks, oldest first, each with the heartbeat round that confirms it.
     candidates: VecDeque<(Index, Stamp, u64)>,
@@ -140,6 +142,7 @@ impl Archiver {
             pruning: None,
             upload: Attempts::default(),
             maintenance: Attempts::default(),
+            prunes: Attempts::default(),
             next_segment: Time::ZERO,
             candidates: VecDeque::new(),
             watermark: None,
@@ -153,6 +156,11 @@ impl Archiver {
     pub(crate) fn watermark(&self) -> Option<Watermark> {
         let log = self.timeline.log;
         self.watermark.map(|(index, stamp)| Watermark { log, index, time: stamp.earliest })
+    }
+
+    /// Why old objects cannot be deleted.
+    pub(crate) fn pruning_error(&self) -> Option<&String> {
+        self.prunes.error()
     }
 
     fn uptime(&self, now: Time) -> Uptime {
@@ -423,9 +431,10 @@ impl Archiver {
         let live = if is_ready { shard.generation() } else { None };
         let live = live.and_then(|live| Some((live, self.confirmation(now, shard)?)));
         // Pruning goes first, so that continuous snapshots cannot starve it.
-        let op = match self.prunable(now, wall) {
+        let op = match self.pruning_due(now, wall) {
             Some(keep) if live.is_none() || !is_requested && self.maintenance.error().is_none() => {
                 self.pruning = Some(keep);
+                self.prunes.begin();
                 BackupOp::Prune(self.timeline.clone(), keep)
             }
             _ => {
@@ -465,16 +474,19 @@ impl Archiver {
         let Chain::Open(end) = self.chain else { return false };
         end.index == shard.log().commit()
             && !self.is_snapshot_outdated(now, end, shard.position().index)
-            && self.prunable(now, wall).is_none()
+            && self.pruning_due(now, wall).is_none()
             && !self.requested.is_pending()
             && self.rekeying.needs_snapshot(self.snapshots.last()).is_none()
             && !self.losses.needs_listing()
     }
 
     /// Forgets a failed upload, snapshot or pruning once the backup is up to date without it.
-    pub(crate) fn cancel_retries(&mut self) {
+    pub(crate) fn cancel_retries(&mut self, now: Time, wall: Stamp) {
         self.upload.cancel_retry();
         self.maintenance.cancel_retry();
+        if self.prunable(now, wall).is_none() {
+            self.prunes.cancel_retry();
+        }
     }
 
     /// Whether a new snapshot is due for a chain that ends at `end` and a copy at `position`.
@@ -490,6 +502,10 @@ impl Archiver {
                 && (newest.at.index < position && is_outdated || rekeys);
             is_due || self.losses.has(newest) && newest.at.index <= position
         })
+    }
+
+    fn pruning_due(&self, now: Time, wall: Stamp) -> Option<SnapshotName> {
+        if self.prunes.is_ready(now) { self.prunable(now, wall) } else { None }
     }
 
     /// The snapshot from which the start of the retention period is restored, if there are older
@@ -509,6 +525,7 @@ impl Archiver {
         let serving = std::mem::take(&mut self.requested.serving);
         let is_requested = serving > SnapshotTicket::default();
         match outcome {
+            Err(error) if self.prunes.in_flight => self.prunes.postpone(now, &self.settings, error),
             Err(error) => {
                 if is_requested {
                     self.requested.fail(&error);
@@ -528,10 +545,12 @@ impl Archiver {
             }
             Ok(BackupOutput::Audited(Verdict::Lost(loss))) => {
                 self.pruning = None;
+                self.prunes.succeed();
                 self.losses.record(loss);
             }
             Ok(_) => {
                 sometimes!(BackupPruned);
+                self.prunes.succeed();
                 self.snapshots.retain(|snapshot| Some(*snapshot) >= self.pruning);
             }
         }

@@ -26,6 +26,10 @@ pub struct Audit {
     pub end: Index,
     /// How thoroughly the claim is checked.
     pub depth: AuditDepth,
+    /// Earlier audits have read the snapshot and the segments up to this index, so this one checks only that
+    /// they exist. A peer gets it only from [`SAFE_DEFAULTS`](crate::ClusterVersion::SAFE_DEFAULTS) on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_until: Option<Index>,
 }
 
 /// The first thing that a restore would miss.
@@ -43,6 +47,13 @@ pub enum Loss {
     /// The segment fails its checksum, and no other replaces it.
     #[error("the log segment with LSN {} is damaged", .0.first)]
     DamagedSegment(SegmentName),
+    /// The snapshot, or a segment after it, has been moved to a storage class from which it cannot be read.
+    /// Before [`SAFE_DEFAULTS`](crate::ClusterVersion::SAFE_DEFAULTS), it is reported as damaged.
+    #[error(
+        "the store has moved the objects from LSN {} on to an archive storage class, such as Glacier",
+        .0.at.index
+    )]
+    Archived(SnapshotName),
 }
 
 /// The result of an audit for which the store answered every request.
@@ -60,8 +71,14 @@ pub enum Verdict {
 }
 
 impl Audit {
+    /// How thoroughly the snapshot is checked.
+    #[must_use]
+    pub fn snapshot_depth(&self) -> AuditDepth {
+        if self.read_until.is_some() { AuditDepth::Probe } else { self.depth }
+    }
+
     /// Follows the segments in `catalog` from the snapshot to the end, and like a restore bypasses
-    /// damaged ones that others cover. At [`AuditDepth::Content`] it calls `is_intact` for each.
+    /// damaged ones that others cover. At [`AuditDepth::Content`] it calls `is_intact` for each new one.
     ///
     /// # Errors
     /// The first error of `is_intact`.
@@ -77,7 +94,8 @@ impl Audit {
                 let missing = Loss::MissingEntry(reached.next());
                 return Ok(Some(damaged.map_or(missing, Loss::DamagedSegment)));
             };
-            if self.depth < AuditDepth::Content || is_intact(segment)? {
+            let is_new = Some(segment.last.index) > self.read_until;
+            if self.depth < AuditDepth::Content || !is_new || is_intact(segment)? {
                 reached = segment.last.index;
                 // A damaged segment that is only partly bypassed still hides a gap from the owner.
                 damaged = damaged.filter(|name: &SegmentName| name.last.index > reached);
@@ -99,8 +117,12 @@ mod tests {
     fn damaged_segment_is_reported_although_another_covers_part_of_it() {
         let catalog = catalog(&[4], &[(3, 8), (4, 6)], &[]);
         let (snapshot, damaged) = (catalog.snapshots.first(), *catalog.segments.first().unwrap());
-        let audit =
-            Audit { snapshot: *snapshot.unwrap(), end: Index(8), depth: AuditDepth::Content };
+        let audit = Audit {
+            snapshot: *snapshot.unwrap(),
+            end: Index(8),
+            depth: AuditDepth::Content,
+            read_until: None,
+        };
         let loss = audit.check_segments(catalog, |segment| Ok::<_, ()>(segment != damaged));
         assert_eq!(loss, Ok(Some(Loss::DamagedSegment(damaged))));
     }

@@ -159,6 +159,15 @@ impl Catalog {
         ranges
     }
 
+    /// The last entry that can be restored.
+    #[must_use]
+    pub fn end(&self) -> Option<Position> {
+        let RestorableRange { mut end, ends_with_restore, .. } = self.ranges().pop()?;
+        // The file of a restore entry is not in the log.
+        end.index.0 -= u64::from(ends_with_restore);
+        Some(end)
+    }
+
     /// The objects that no restore to the snapshot `keep` or a later point needs. They include
     /// older snapshots of the same position, which may be readable without the current keys.
     #[must_use]

@@ -1,22 +1,28 @@
 //! The coordinator's part of the backup: it stores a [`Manifest`] after each change, and prunes old
-//! manifests together with the timelines of the shards that were dropped before them.
+//! manifests together with the timelines of the shards that were dropped before them. It also sweeps
+//! unfinished uploads and the backup of the cluster that this one continues.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::time::micros;
 use super::{
-    Attempts, BackupOp, BackupOutput, BackupSettings, Manifest, ManifestName, Stamp, Uptime,
+    Attempts, BackupOp, BackupOutput, BackupSettings, Manifest, ManifestName, Stamp, Sweep, Uptime,
 };
 use crate::configuration::{Configuration, HostState};
 use crate::ids::{ConfigVersion, Term};
-use crate::time::Time;
+use crate::time::{Time, WallTime};
+
+/// The store is swept this many times per retention period.
+const SWEEPS_PER_RETENTION: u32 = 8;
 
 /// The operation in flight.
 #[derive(Clone, Copy, Debug)]
 enum Operation {
     List,
+    PutOrigin,
     Put(ManifestName),
-    Prune(ManifestName),
+    Find(ManifestName),
 }
 
 /// Decides the operations on a cluster's manifests during one term of its configuration log.
@@ -31,9 +37,18 @@ pub(crate) struct ManifestArchiver {
     /// The version that was last compared with `latest`.
     seen: ConfigVersion,
     latest: Option<(ManifestName, Arc<Manifest>)>,
+    /// Whether this term has recorded which cluster this one continues.
+    has_put_origin: bool,
+    /// When the latest manifest was last stored or read, and when it was last found.
     last_put: Option<Time>,
+    last_found: Time,
     operation: Option<Operation>,
     attempts: Attempts,
+    /// The deletions, which run beside the other operations and delay none.
+    upkeep: Attempts,
+    /// The manifest before which they are pruning, unless they are sweeping.
+    pruning: Option<ManifestName>,
+    next_sweep: Time,
 }
 
 impl ManifestArchiver {
@@ -45,9 +60,14 @@ impl ManifestArchiver {
             base: Default::default(),
             seen: ConfigVersion::ZERO,
             latest: None,
+            has_put_origin: false,
             last_put: None,
+            last_found: Time::ZERO,
             operation: None,
             attempts: Attempts::default(),
+            upkeep: Attempts::default(),
+            pruning: None,
+            next_sweep: Time::ZERO,
         }
     }
 
@@ -58,6 +78,11 @@ impl ManifestArchiver {
     /// Why the last operation failed.
     pub(crate) fn error(&self) -> Option<&String> {
         self.attempts.error()
+    }
+
+    /// Why old objects cannot be deleted.
+    pub(crate) fn upkeep_error(&self) -> Option<&String> {
+        self.upkeep.error()
     }
 
     /// Forgets the last failure while no call may be made.
@@ -82,7 +107,7 @@ impl ManifestArchiver {
         }
         let (operation, op) = match &self.stored {
             None => (Operation::List, BackupOp::ListManifests(config.cluster)),
-            Some(stored) => self.due(now, wall, stored)?,
+            Some(stored) => self.due(now, stored, config)?,
         };
         self.attempts.begin();
         self.operation = Some(operation);
@@ -129,22 +154,65 @@ impl ManifestArchiver {
     fn due(
         &self,
         now: Time,
-        wall: Stamp,
         stored: &BTreeSet<ManifestName>,
+        config: &Configuration,
     ) -> Option<(Operation, BackupOp)> {
         let (name, manifest) = self.latest.clone()?;
-        // Storing it again replaces it if the store has lost or damaged it.
-        let BackupSettings { interval, audit_interval, retention, .. } = self.settings;
-        let pause = if stored.contains(&name) { audit_interval } else { interval };
+        let former = config.predecessor.as_ref().map(|it| it.cluster).or(manifest.restored_from);
+        if let Some(former) = former
+            && stored.is_empty()
+            && !self.has_put_origin
+        {
+            return Some((Operation::PutOrigin, BackupOp::PutOrigin(manifest, former, name.time)));
+        }
+        // Storing it again reads it, and replaces it if the store has damaged it.
+        let BackupSettings { interval, audit_interval, reread_interval, .. } = self.settings;
+        let is_stored = stored.contains(&name);
+        let pause = if is_stored { reread_interval.max(audit_interval) } else { interval };
         if self.last_put.is_none_or(|at| now.since(at) >= pause) {
             return Some((Operation::Put(name), BackupOp::PutManifest(name, manifest)));
         }
+        let find = (Operation::Find(name), BackupOp::FindManifest(manifest.cluster, name));
+        (is_stored && now.since(self.last_found) >= audit_interval).then_some(find)
+    }
+
+    /// The next deletion, if one is due. Report its outcome with [`Self::on_upkeep`].
+    pub(crate) fn next_upkeep(&mut self, now: Time, wall: Stamp) -> Option<BackupOp> {
+        let (stored, (name, current)) = (self.stored.as_ref()?, self.latest.clone()?);
+        if !self.upkeep.is_ready(now) || !stored.contains(&name) {
+            return None;
+        }
+        let (retention, uptime) = (self.settings.retention, self.uptime(now));
         let is_old = |old: &&ManifestName| {
-            wall.earliest.since(old.time).min(self.uptime(now).since(old.uptime)) >= retention
+            wall.earliest.since(old.time).min(uptime.since(old.uptime)) >= retention
         };
-        let keep = *stored.range(..=name).rfind(is_old)?;
-        let prune = (Operation::Prune(keep), BackupOp::PruneManifests(keep, manifest));
-        (*stored.first()? < keep).then_some(prune)
+        let keep = stored.range(..=name).rfind(is_old).copied();
+        self.pruning = keep.filter(|keep| stored.first() < Some(keep));
+        let op = match self.pruning {
+            Some(keep) => BackupOp::PruneManifests(keep, current),
+            None if now < self.next_sweep && self.upkeep.error().is_none() => return None,
+            None => {
+                let start = WallTime(wall.earliest.0.saturating_sub(micros(retention)));
+                // An old manifest shows that the monotonic clocks have seen the whole period too.
+                let continued_before = keep.map_or(WallTime(0), |keep| keep.time);
+                BackupOp::Sweep(Sweep { current, unfinished_before: start, continued_before })
+            }
+        };
+        self.upkeep.begin();
+        Some(op)
+    }
+
+    /// Handles the outcome of the operation from [`Self::next_upkeep`].
+    pub(crate) fn on_upkeep(&mut self, now: Time, outcome: Result<BackupOutput, String>) {
+        let BackupSettings { interval, retention, .. } = self.settings;
+        if let Err(error) = outcome {
+            return self.upkeep.postpone(now, &self.settings, error);
+        }
+        self.upkeep.succeed();
+        match (self.pruning, &mut self.stored) {
+            (Some(keep), Some(stored)) => *stored = stored.split_off(&keep),
+            _ => self.next_sweep = now + (retention / SWEEPS_PER_RETENTION).max(interval),
+        }
     }
 
     /// Handles the outcome of the operation from [`Self::next`].
@@ -162,9 +230,15 @@ impl ManifestArchiver {
             }
             (Operation::Put(name), _, Some(stored)) => {
                 stored.insert(name);
-                self.last_put = Some(now);
+                (self.last_put, self.last_found) = (Some(now), now);
             }
-            (Operation::Prune(keep), _, Some(stored)) => *stored = stored.split_off(&keep),
+            (Operation::Find(name), BackupOutput::Manifests(found), _) => {
+                if !found.contains(&name) {
+                    self.last_put = None;
+                }
+                self.last_found = now;
+            }
+            (Operation::PutOrigin, ..) => self.has_put_origin = true,
             _ => {}
         }
     }

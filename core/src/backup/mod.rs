@@ -11,7 +11,8 @@
 //! * Pruning deletes only objects that precede an intact snapshot which is older than the retention
 //!   period, both by the wall clocks and by the monotonic ones.
 //! * A timeline is deleted only if a [`Manifest`] of its own cluster, older than the retention
-//!   period, shows that its shard was dropped.
+//!   period, shows that its shard was dropped, or if a cluster that began after its end has continued
+//!   it for that period.
 //! * Content is uploaded only to the cluster's [`BackupRecipients`], and never in plain text by a
 //!   node that was started with keys. After a change of the keys, each shard gets a new snapshot.
 //! * The store is not trusted to keep anything. Other servers [`Audit`] it.
@@ -24,6 +25,7 @@ mod clock;
 mod manifest;
 mod manifest_archiver;
 mod message;
+mod place;
 mod replay;
 mod time;
 
@@ -42,6 +44,7 @@ pub(crate) use self::clock::{AgreedClock, READING_INTERVAL, WrongClock};
 pub use self::manifest::{DatabaseManifest, Manifest, ManifestName};
 pub(crate) use self::manifest_archiver::ManifestArchiver;
 pub use self::message::{BackupMessage, SnapshotFailure};
+pub use self::place::LogPlace;
 pub use self::replay::{ClockDoubt, Replay, ReplayEnd, RestoreTarget};
 pub use self::time::{Stamp, Uptime};
 use crate::configuration::{BackupRecipients, RecipientKeys};
@@ -64,12 +67,17 @@ pub struct BackupSettings {
     pub segment_bytes: usize,
     /// How many bytes that are not in the store yet all logs of a node retain together.
     pub backlog_bytes: u64,
-    /// The backup counts as failing once the store has left a request unanswered for this long.
-    /// Snapshots, their pruning and audits are exempt, because their size has no limit.
+    /// The backup counts as failing once the store has left a request unanswered for this long, and as
+    /// long again for each MiB of a segment. Snapshots, pruning and audits are exempt, because their size
+    /// has no limit.
     pub store_patience: Duration,
+    /// A backup that has been failing for this long is critical.
+    pub failure_patience: Duration,
     /// The time between two audits of a shard that is being written. The others of a node take turns,
     /// one per interval.
     pub audit_interval: Duration,
+    /// The time after which audits read an object again that they have found intact.
+    pub reread_interval: Duration,
     /// How many of a node's audits per interval list the segments. The others only probe.
     pub audit_listings: u64,
     /// How many bytes the audits of a node's shards read per interval, on average.
@@ -93,7 +101,9 @@ impl Default for BackupSettings {
             segment_bytes: 8 << 20,
             backlog_bytes: 4 << 30,
             store_patience: Duration::from_secs(20),
+            failure_patience: Duration::from_secs(3600),
             audit_interval: Duration::from_secs(30),
+            reread_interval: Duration::from_secs(14 * 24 * 3600),
             audit_listings: 30,
             audit_bytes: 8 << 20,
             presence_audits_max: 16,
@@ -129,6 +139,11 @@ pub struct Watermark {
     pub time: WallTime,
 }
 
+impl Watermark {
+    /// The longest time between two watermarks of a cluster in which nothing is written.
+    pub const PAUSE_MAX: Duration = Duration::from_secs(90);
+}
+
 /// An operation on the backup store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupOp {
@@ -156,6 +171,26 @@ pub enum BackupOp {
     /// If the named manifest is intact, delete the timelines that earlier ones have, and that
     /// neither it nor the given current one has. Then delete those earlier manifests.
     PruneManifests(ManifestName, Arc<Manifest>),
+    /// Find out whether the store has a manifest, without reading it.
+    FindManifest(ClusterId, ManifestName),
+    /// Record that the cluster of this first manifest continues the given one, since the given time.
+    PutOrigin(Arc<Manifest>, ClusterId, WallTime),
+    /// Delete the objects that no shard's owner is responsible for.
+    Sweep(Sweep),
+    /// Try each kind of request that the backup needs, on an object of this node.
+    Check(NodeId),
+}
+
+/// The arguments of [`BackupOp::Sweep`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Sweep {
+    /// The current manifest of the cluster that sweeps.
+    pub current: Arc<Manifest>,
+    /// Unfinished uploads are deleted if they have not grown since this time.
+    pub unfinished_before: WallTime,
+    /// The backup of a former cluster is deleted if its [origin](BackupOp::PutOrigin) is no later than this,
+    /// and it has not been written since.
+    pub continued_before: WallTime,
 }
 
 /// A request to the backup store.
@@ -183,7 +218,7 @@ pub enum BackupOutput {
     /// The result of [`BackupOp::Audit`], or of a [`BackupOp::Prune`] that deleted nothing because
     /// its snapshot is lost.
     Audited(Verdict),
-    /// The result of [`BackupOp::ListManifests`].
+    /// The result of [`BackupOp::ListManifests`] or [`BackupOp::FindManifest`].
     Manifests(BTreeSet<ManifestName>),
     /// The result of [`BackupOp::ListOtherClusters`], each with the time of its newest manifest.
     Clusters(Vec<(WallTime, ClusterId)>),
@@ -221,7 +256,7 @@ pub struct BackupReport {
     pub first_snapshot: Option<WallTime>,
     /// The timeline's uptime, from which the next owner continues.
     pub uptime: Uptime,
-    /// Why uploading or pruning fails; at most [`BackupReport::ERROR_BYTES_MAX`] long.
+    /// Why uploading fails; at most [`BackupReport::ERROR_BYTES_MAX`] long.
     pub error: Option<String>,
     /// Why the objects in the store cannot be relied on.
     pub audit: Option<AuditFailure>,
@@ -230,7 +265,7 @@ pub struct BackupReport {
 impl BackupReport {
     /// Maximum length of an error message, in bytes.
     pub const ERROR_BYTES_MAX: usize = 400;
-    /// The watermark and the report of an idle shard are renewed at least this often.
+    /// The report of an idle shard is renewed at least this often.
     pub const REST_MAX: Duration = Duration::from_secs(5);
 }
 
@@ -267,6 +302,8 @@ pub(crate) struct Attempts {
 impl Attempts {
     /// The backoff doubles this many times.
     const DOUBLINGS_MAX: u32 = 4;
+    /// Work that can wait is tried at least this often per retention period: every 50 minutes by default.
+    const POSTPONEMENTS_PER_RETENTION: u32 = 200;
 
     pub(crate) fn is_ready(&self, now: Time) -> bool {
         !self.in_flight && now >= self.retry_at
@@ -293,7 +330,24 @@ impl Attempts {
 
     /// Records a failure. The first retry comes after `backoff`.
     pub(crate) fn fail(&mut self, now: Time, backoff: Duration, error: String) {
-        self.retry_at = now + backoff * (1 << self.failures.min(Self::DOUBLINGS_MAX));
+        self.retry_after(now, backoff * (1 << self.failures.min(Self::DOUBLINGS_MAX)), error);
+    }
+
+    /// Records the failure of work that can wait. A store may refuse it for good, and charges for each attempt.
+    pub(crate) fn postpone(&mut self, now: Time, settings: &BackupSettings, error: String) {
+        let longest = settings.retention / Self::POSTPONEMENTS_PER_RETENTION;
+        let longest = longest.max(settings.interval * (1 << Self::DOUBLINGS_MAX));
+        let delay = settings.interval.saturating_mul(2_u32.saturating_pow(self.failures));
+        self.retry_after(now, delay.min(longest), error);
+    }
+
+    /// Allows the next attempt at once.
+    pub(crate) fn expedite(&mut self) {
+        self.retry_at = Time::ZERO;
+    }
+
+    fn retry_after(&mut self, now: Time, delay: Duration, error: String) {
+        self.retry_at = now + delay;
         self.failures = self.failures.saturating_add(1);
         (self.in_flight, self.error) = (false, Some(shortened(error)));
     }

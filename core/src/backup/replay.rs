@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Catalog, Segment, SnapshotName, Stamp};
+use super::{Catalog, LogPlace, Segment, SnapshotName, Stamp};
 use crate::engine::{Effect, Engine, Fault};
 use crate::ids::Index;
 use crate::raft::Payload;
-use crate::shard::{DecodedEntry, LogAction, LogDecoder, commit_time};
+use crate::shard::{DecodedEntry, LogAction, LogDecoder, authors, commit_time};
 use crate::sql::Position;
 use crate::time::WallTime;
 
@@ -20,6 +20,8 @@ pub enum RestoreTarget {
     Index(Index),
     /// The entries before the first write with a later commit time.
     Time(WallTime),
+    /// The transactions before this one, including those in its entry.
+    Before(LogPlace),
 }
 
 impl RestoreTarget {
@@ -30,6 +32,7 @@ impl RestoreTarget {
         let mut snapshots = catalog.snapshots.iter().copied();
         let time = match self {
             Self::Index(index) => return snapshots.rfind(|snapshot| snapshot.at.index <= index),
+            Self::Before(place) => return snapshots.rfind(|it| it.at.index < place.index),
             Self::Time(time) => time,
         };
         let segments = catalog.segments.iter().filter(|segment| segment.committed > time);
@@ -64,6 +67,8 @@ pub enum ReplayEnd {
     Unreadable,
     /// The segment does not continue the entries before it.
     Mismatch,
+    /// The next entry does not have the transaction before which the replay is to end.
+    NoSuchTransaction,
 }
 
 /// The progress of a replay.
@@ -99,7 +104,7 @@ impl Replay {
         }
     }
 
-    /// The last entry that was taken.
+    /// The last entry that was taken in full.
     #[must_use]
     pub fn position(&self) -> Position {
         self.position
@@ -200,6 +205,11 @@ impl Replay {
             self.first_omitted = Some((at.index, stamp));
             return Ok(Some(ReplayEnd::Reached));
         }
+        if let RestoreTarget::Before(place) = self.target
+            && place.index == at.index
+        {
+            return Ok(Some(self.take_part((at, place), (payload, action), stamp, batch)));
+        }
         match action {
             LogAction::Skip | LogAction::Mark(_) => {}
             LogAction::Restore(_) => return Ok(Some(ReplayEnd::RestoreEntry)),
@@ -213,6 +223,35 @@ impl Replay {
         self.last_taken = stamp.unwrap_or(self.last_taken);
         (self.position, self.time) = (at, self.time.max(self.last_taken.time));
         Ok((self.target == RestoreTarget::Index(at.index)).then_some(ReplayEnd::Reached))
+    }
+
+    /// Adds the transactions that precede `place` in its own entry to `batch`.
+    fn take_part(
+        &mut self,
+        (at, place): (Position, LogPlace),
+        (payload, action): (&Payload, LogAction),
+        stamp: Option<Stamp>,
+        batch: &mut Vec<Effect>,
+    ) -> ReplayEnd {
+        match (payload, action) {
+            (Payload::Data(data), LogAction::Apply(_, effects)) if !effects.is_empty() => {
+                let Some(part) = place.part_of(&authors(data), effects.len()) else {
+                    return ReplayEnd::NoSuchTransaction;
+                };
+                if part.start > 0 {
+                    batch.push(Effect { at, effects: effects.slice(..part.start) });
+                    self.time = self.time.max(stamp.unwrap_or_default().time);
+                }
+                ReplayEnd::Reached
+            }
+            // Each of these has its entry to itself.
+            (_, LogAction::CommitRun(_) | LogAction::Restore(_))
+                if matches!(place.number, None | Some(1)) =>
+            {
+                ReplayEnd::Reached
+            }
+            _ => ReplayEnd::NoSuchTransaction,
+        }
     }
 }
 

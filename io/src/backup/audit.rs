@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 
 use super::download::{Download, RANGE_BYTES};
 use super::encryption::AGE_MAGIC;
-use super::store::damaged;
+use super::error::damaged;
 use super::{BackupError, BackupStore};
 
 /// The highest rate of one audit, in decompressed bytes of a snapshot or stored bytes of segments.
@@ -48,7 +48,7 @@ impl<'a> Auditor<'a> {
     /// Checks an owner's claim, at a limited rate.
     pub(super) fn audit(mut self, audit: Audit) -> Result<Verdict, BackupError> {
         self.resume_at = Some(Instant::now());
-        let mut loss = self.check_snapshot(audit.snapshot, audit.depth)?;
+        let mut loss = self.check_snapshot(audit.snapshot, audit.snapshot_depth())?;
         if loss.is_none() && audit.depth > AuditDepth::Probe && audit.end > audit.snapshot.at.index
         {
             let (store, timeline, runtime) = (self.store, self.timeline, Handle::current());

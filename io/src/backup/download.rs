@@ -9,10 +9,10 @@ use object_store::path::Path;
 use object_store::{GetOptions, ObjectStoreExt as _};
 use tokio::runtime::Handle;
 
-use super::store::missing;
+use super::error::missing;
 use super::{BackupError, BackupStore};
 
-/// Bytes per range request. Each request has its own timeout and retries.
+/// Bytes per range request. Each request has its own retries, which continue where it has broken off.
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
 
 /// Reads an object through range requests, or through one plain request if the store does not
@@ -44,7 +44,7 @@ impl<'a> Download<'a> {
             match store.objects.get_opts(path, first).await {
                 // The library has no error of its own for a 200 in place of a 206.
                 Err(object_store::Error::Generic { .. }) => {
-                    let whole = store.streams.get(path).await.map_err(missing)?;
+                    let whole = store.objects.get(path).await.map_err(missing)?;
                     Ok((whole.meta.size, Bytes::new(), Some(whole.into_stream())))
                 }
                 first => {

@@ -16,7 +16,7 @@ use object_store::path::Path;
 use quorate_core::configuration::{BackupRecipients, HostRejection, RecipientKeys};
 
 use super::BackupError;
-use super::store::damaged;
+use super::error::damaged;
 use crate::lock;
 
 /// The first bytes of an age file.

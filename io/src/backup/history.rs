@@ -54,6 +54,7 @@ impl History {
         let (end, end_time) = (range.end.index, self.end_time(&range));
         let place = match target {
             RestoreTarget::Index(index) => index.cmp(&end),
+            RestoreTarget::Before(place) => place.index.previous().cmp(&end),
             RestoreTarget::Time(time) => time.cmp(&end_time),
         };
         let end_time = format_time(end_time);

@@ -1,21 +1,23 @@
-//! Reads, writes and prunes the manifests of clusters.
+//! Reads and writes the manifests of clusters.
 //!
 //! Each manifest has an *index* beside it, which is never encrypted. From it a node learns whether
 //! the manifest is intact and which timelines it has. Their names are visible in the store anyway.
 
 use std::collections::BTreeSet;
 
+use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 use quorate_core::backup::{Manifest, ManifestName, Timeline};
 use quorate_core::{ClusterId, ClusterVersion, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::encryption::AGE_MAGIC;
-use super::store::{check_version, damaged};
+use super::error::damaged;
+use super::store::check_version;
 use super::{BackupError, BackupStore, Recipients, names};
 
 /// Contains a dot, which no database name does.
-const MANIFESTS: &str = "quorate.manifests";
+pub(super) const MANIFESTS: &str = "quorate.manifests";
 const MANIFEST_SUFFIX: &str = ".json.zst";
 const INDEX_SUFFIX: &str = ".index";
 
@@ -122,7 +124,9 @@ impl BackupStore {
         };
         match read.await {
             Ok(index) => Ok(index.map(|index| index.timelines)),
-            Err(BackupError::Missing(_) | BackupError::Damaged { .. }) => Ok(None),
+            Err(
+                BackupError::Missing(_) | BackupError::Damaged { .. } | BackupError::Archived(_),
+            ) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -148,26 +152,29 @@ impl BackupStore {
         self.put(&self.manifest_path(manifest.cluster, name, MANIFEST_SUFFIX), stored).await
     }
 
-    /// Deletes earlier manifests and the timelines that only they list, under the conditions of
-    /// [`quorate_core::backup::BackupOp::PruneManifests`].
-    pub(super) async fn prune_manifests(
+    /// Whether the store has a manifest and its index.
+    pub(super) async fn has_manifest(
         &self,
-        keep: ManifestName,
-        current: &Manifest,
-    ) -> Result<(), BackupError> {
-        let cluster = current.cluster;
-        let Some(mut skipped) = self.indexed_timelines(cluster, keep).await? else { return Ok(()) };
-        skipped.extend(current.timelines());
-        for name in self.manifests(cluster).await?.into_iter().take_while(|name| *name < keep) {
-            for timeline in self.indexed_timelines(cluster, name).await?.unwrap_or_default() {
-                if timeline.cluster == cluster && skipped.insert(timeline.clone()) {
-                    self.delete_timeline(&timeline).await?;
-                }
-            }
-            let paths =
-                [MANIFEST_SUFFIX, INDEX_SUFFIX].map(|it| self.manifest_path(cluster, name, it));
-            self.delete(paths.into()).await?;
+        cluster: ClusterId,
+        name: ManifestName,
+    ) -> Result<bool, BackupError> {
+        for suffix in [MANIFEST_SUFFIX, INDEX_SUFFIX] {
+            match self.objects.head(&self.manifest_path(cluster, name, suffix)).await {
+                Err(object_store::Error::NotFound { .. }) => return Ok(false),
+                found => found?,
+            };
         }
-        Ok(())
+        Ok(true)
+    }
+
+    pub(super) async fn delete_manifest(
+        &self,
+        cluster: ClusterId,
+        name: ManifestName,
+    ) -> Result<(), BackupError> {
+        self.delete(
+            [MANIFEST_SUFFIX, INDEX_SUFFIX].map(|it| self.manifest_path(cluster, name, it)).into(),
+        )
+        .await
     }
 }

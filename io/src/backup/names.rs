@@ -7,6 +7,7 @@ use quorate_core::{ClusterId, ConfigVersion, Index, LogId, Term, WallTime};
 
 const SNAPSHOT_SUFFIX: &str = ".sqlite.zst";
 const SEGMENT_SUFFIX: &str = ".log.zst";
+const ORIGIN_SUFFIX: &str = ".origin";
 const RESTORE_SUFFIX: &str = ".restore";
 const UNCONFIRMED_SUFFIX: &str = ".unconfirmed";
 const ENCRYPTED_SUFFIX: &str = ".age";
@@ -26,8 +27,7 @@ pub fn format_time(time: WallTime) -> String {
 }
 
 /// Parses an RFC 3339 or ISO 8601 time. `None` if it is invalid, has no UTC offset or precedes 1970.
-#[must_use]
-pub fn parse_time(text: &str) -> Option<WallTime> {
+pub(super) fn parse_time(text: &str) -> Option<WallTime> {
     u64::try_from(text.parse::<Timestamp>().ok()?.as_microsecond()).ok().map(WallTime)
 }
 
@@ -95,6 +95,16 @@ pub(super) fn parse_manifest_stem(stem: &str) -> Option<ManifestName> {
     let [version, uptime, time] = fields(stem)?;
     let (version, uptime) = (ConfigVersion(version.parse().ok()?), Uptime(uptime.parse().ok()?));
     Some(ManifestName { version, uptime, time: parse_time(time)? })
+}
+
+/// The name of the object which says that a cluster has continued a former one since a time.
+pub(super) fn origin_file((former, since): (ClusterId, WallTime)) -> String {
+    format!("{former}-{}{ORIGIN_SUFFIX}", compact_time(since))
+}
+
+pub(super) fn parse_origin_file(file: &str) -> Option<(ClusterId, WallTime)> {
+    let [former, since] = fields(file.strip_suffix(ORIGIN_SUFFIX)?)?;
+    Some((ClusterId::parse(former)?, parse_time(since)?))
 }
 
 pub(super) fn segment_file(name: SegmentName) -> String {

@@ -15,7 +15,7 @@ use quorate_core::{ClusterId, Index, WallTime};
 use tokio::runtime::Runtime;
 
 use super::download::{Download, RANGE_BYTES};
-use super::store::damaged;
+use super::error::damaged;
 use super::{BackupError, BackupStore, History, Identities, format_time, store_runtime};
 use crate::sqlite::{SqliteEngine, adopt, check_file_pages, checkpoint_all, verify_file};
 
@@ -51,12 +51,12 @@ pub struct BackupReader {
 }
 
 impl BackupReader {
-    /// Opens a location; see [`BackupStore::open`]. `variables` are further `AWS_*` names and values.
+    /// Reads from `store`.
     ///
     /// # Errors
-    /// The location is invalid, or a thread cannot be started.
-    pub fn open(location: &str, variables: &[(&str, &str)]) -> Result<Self, BackupError> {
-        Ok(Self { store: BackupStore::open_with(location, variables)?, runtime: store_runtime()? })
+    /// A thread cannot be started.
+    pub fn new(store: BackupStore) -> Result<Self, BackupError> {
+        Ok(Self { store, runtime: store_runtime()? })
     }
 
     /// Decrypts objects with these keys.
@@ -202,7 +202,7 @@ impl BackupReader {
             };
             match self.open_snapshot(&history.timeline, snapshot, dir) {
                 Ok(engine) => break (snapshot, engine),
-                Err(error @ BackupError::Damaged { .. }) => damage = damage.or(Some(error)),
+                Err(error) if error.is_of_object() => damage = damage.or(Some(error)),
                 Err(error) => return Err(error),
             }
             catalog.snapshots.remove(&snapshot);
@@ -260,7 +260,9 @@ impl BackupReader {
             };
             match check() {
                 Ok(hash) => replayed = Some(hash),
-                Err(error @ (BackupError::Damaged { .. } | BackupError::Incomplete { .. })) => {
+                Err(error)
+                    if error.is_of_object() || matches!(error, BackupError::Incomplete { .. }) =>
+                {
                     problems.push(error.to_string());
                 }
                 Err(error) => return Err(error),
@@ -335,7 +337,7 @@ impl BackupReader {
                     let reason = fault.to_string();
                     return Err(BackupError::Incomplete { reason, last, is_behind: false });
                 }
-                Err(error @ BackupError::Damaged { .. }) => {
+                Err(error) if error.is_of_object() => {
                     damage = Some(error.to_string());
                     catalog.segments.remove(&name);
                     segments = self.segments(&history.timeline, catalog.chain(last.index));
@@ -356,6 +358,7 @@ impl BackupReader {
                 format!("LSN {next} cannot be decoded; a newer version may have written it")
             }
             Some(ReplayEnd::Mismatch) => format!("LSN {next} belongs to a different history"),
+            Some(ReplayEnd::NoSuchTransaction) => return Err(super::transactions::not_found(next)),
             None => {
                 last.time = history.unchanged_until(last.index).unwrap_or_default().max(last.time);
                 if matches!(target, RestoreTarget::Time(time) if time <= last.time) {
@@ -372,7 +375,7 @@ impl BackupReader {
     }
 
     /// Downloads segments ahead of their use, and yields them in order.
-    fn segments(
+    pub(super) fn segments(
         &self,
         timeline: &Timeline,
         names: Vec<SegmentName>,

@@ -1,47 +1,45 @@
 //! Reads and writes the objects of a backup.
 
-use std::error::Error as _;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use futures_util::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt as _};
 use quorate_core::backup::{
     Catalog, Segment, SegmentName, SnapshotName, Timeline, Uptime, Watermark,
 };
 use quorate_core::{ClusterId, ClusterVersion, NodeId, Versions};
 
 use super::encryption::encrypted_segment;
-use super::{BackupError, Identities, Recipients, names};
+use super::error::{damaged, explain, missing};
+use super::{BackupError, Identities, Observer, Recipients, names, s3};
+use crate::aws::Variables;
 
 /// The first bytes of a decompressed segment, which a zero and the cluster version follow.
 const SEGMENT_MAGIC: &[u8] = b"QRTLOG";
 /// Contains a dot, which no database name does.
-const WATERMARKS: &str = "quorate.watermarks";
-const SNAPSHOTS: &str = "snapshots";
-const LOG: &str = "log";
+pub(super) const WATERMARKS: &str = "quorate.watermarks";
+const CHECKS: &str = "quorate.checks";
+pub(super) const SNAPSHOTS: &str = "snapshots";
+pub(super) const LOG: &str = "log";
 /// Appended to the name of an encrypted snapshot for the object with its hash.
 const HASH_SUFFIX: &str = ".blake3";
 /// How long before a snapshot the segments that follow it may have been sealed, by the uptime of
 /// another owner. Missing one only causes its entries to be uploaded again.
 const LISTING_MARGIN_MICROS: u64 = 600_000_000;
-/// Limits each read of a response without a total time limit.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A backup location: a directory, or a prefix in an S3 bucket.
 #[derive(Clone)]
 pub struct BackupStore {
     pub(super) objects: Arc<dyn ObjectStore>,
-    /// The same store, without a limit on the total time of a request.
-    pub(super) streams: Arc<dyn ObjectStore>,
+    /// The same store, with retries that last for minutes.
+    persistent: Arc<dyn ObjectStore>,
     prefix: Path,
     /// The location, if it is a directory.
-    directory: Option<PathBuf>,
+    pub(super) directory: Option<PathBuf>,
     pub(super) identities: Identities,
 }
 
@@ -59,33 +57,41 @@ impl BackupStore {
     /// # Errors
     /// [`BackupError::Location`], which does not repeat the location.
     pub fn open(location: &str) -> Result<Self, BackupError> {
-        Self::open_with(location, &[])
+        Self::open_with(location, &[], None)
     }
 
-    /// Like [`Self::open`], as if the environment also had these names and values.
-    pub(super) fn open_with(
+    /// Like [`Self::open`], as if the environment also had these `variables`.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub fn open_with(
         location: &str,
         variables: &[(&str, &str)],
+        observer: Option<Observer>,
     ) -> Result<Self, BackupError> {
         match location.split_once("://") {
-            Some(("s3", rest)) => Self::s3(rest, variables),
+            Some(("s3", rest)) => Self::s3(rest, &Variables::new(variables), observer),
             Some(("file", path)) if path.starts_with('/') => Self::directory(path),
             None => Self::directory(location),
             Some(_) => Err(invalid("expected s3://BUCKET/PREFIX, file:///DIRECTORY or a path")),
         }
     }
 
-    fn s3(location: &str, variables: &[(&str, &str)]) -> Result<Self, BackupError> {
-        let mut builder = AmazonS3Builder::from_env();
-        for (name, value) in variables {
-            if let Ok(key) = name.to_ascii_lowercase().parse() {
-                builder = builder.with_config(key, *value);
-            }
-        }
-        let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-        let endpoint = endpoints.iter().find_map(|key| builder.get_config_value(key));
-        let endpoint = endpoint.unwrap_or_default();
-        if location.contains(['@', '?']) || endpoint.contains('@') {
+    /// The same store, for work that would have to start again after a failure. It repeats each request for
+    /// minutes.
+    #[must_use]
+    pub fn persistent(&self) -> Self {
+        Self { objects: Arc::clone(&self.persistent), ..self.clone() }
+    }
+
+    fn s3(
+        location: &str,
+        variables: &Variables,
+        observer: Option<Observer>,
+    ) -> Result<Self, BackupError> {
+        if location.contains(['@', '?'])
+            || variables.store_endpoint().is_some_and(|it| it.contains(['@', '?']))
+        {
             return Err(invalid(
                 "URLs take no credentials or parameters; set AWS_ACCESS_KEY_ID, \
                  AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL instead",
@@ -96,29 +102,9 @@ impl BackupStore {
         if bucket.is_empty() || !bucket.chars().all(is_valid) {
             return Err(invalid("expected a bucket name after s3://"));
         }
-        if endpoint.starts_with("http://") {
-            builder = builder.with_allow_http(true);
-        } else if !endpoint.is_empty() && !endpoint.starts_with("https://") {
-            return Err(invalid("AWS_ENDPOINT_URL must start with https:// or http://"));
-        }
-        // reqwest uses the process-wide provider. This fails only if one is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        // Report failures soon. The node retries with its own backoff.
-        let retry_timeout = Duration::from_secs(10);
-        let retry = RetryConfig { max_retries: 3, retry_timeout, ..RetryConfig::default() };
-        let builder = builder.with_bucket_name(bucket).with_retry(retry);
-        let objects = Arc::new(builder.clone().build().map_err(invalid)?);
-        // Set by key, which keeps the other options from the environment.
-        let limits = [
-            (ClientConfigKey::Timeout, "30days".to_owned()),
-            (ClientConfigKey::ReadTimeout, format!("{}s", READ_TIMEOUT.as_secs())),
-        ];
-        let streams = limits.into_iter().fold(builder, |builder, (key, limit)| {
-            builder.with_config(AmazonS3ConfigKey::Client(key), limit)
-        });
-        let streams = Arc::new(streams.build().map_err(invalid)?);
+        let [objects, persistent] = s3::clients(bucket, variables, observer).map_err(invalid)?;
         let prefix = Path::parse(prefix).map_err(invalid)?;
-        Ok(Self { objects, streams, prefix, directory: None, identities: Identities::default() })
+        Ok(Self { objects, persistent, prefix, directory: None, identities: Identities::default() })
     }
 
     fn directory(path: &str) -> Result<Self, BackupError> {
@@ -132,7 +118,7 @@ impl BackupStore {
         let objects = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
         let objects = Arc::new(objects);
         let (directory, identities) = (Some(directory), Identities::default());
-        Ok(Self { streams: objects.clone(), objects, prefix, directory, identities })
+        Ok(Self { persistent: objects.clone(), objects, prefix, directory, identities })
     }
 
     pub(super) async fn get(&self, path: &Path) -> Result<Bytes, BackupError> {
@@ -174,7 +160,7 @@ impl BackupStore {
         parts.iter().fold(self.prefix.clone(), |path, part| path.join(*part))
     }
 
-    fn folder(&self, timeline: &Timeline, folder: &str) -> Path {
+    pub(super) fn folder(&self, timeline: &Timeline, folder: &str) -> Path {
         self.path(&[&timeline.database, &timeline.shard, &names::timeline_id(timeline), folder])
     }
 
@@ -187,7 +173,7 @@ impl BackupStore {
         self.folder(timeline, SNAPSHOTS).join(names::snapshot_file(name) + HASH_SUFFIX)
     }
 
-    fn segment_path(&self, timeline: &Timeline, name: SegmentName) -> Path {
+    pub(super) fn segment_path(&self, timeline: &Timeline, name: SegmentName) -> Path {
         let hour = self.folder(timeline, LOG).join(names::hour_folder(name.uptime));
         hour.join(names::segment_file(name))
     }
@@ -251,7 +237,7 @@ impl BackupStore {
         Ok(catalog)
     }
 
-    async fn snapshots(&self, timeline: &Timeline) -> Result<Catalog, BackupError> {
+    pub(super) async fn snapshots(&self, timeline: &Timeline) -> Result<Catalog, BackupError> {
         let folder = self.folder(timeline, SNAPSHOTS);
         let snapshots = self.files(&folder, names::parse_snapshot_file).await?;
         Ok(Catalog { snapshots: snapshots.into_iter().collect(), ..Catalog::default() })
@@ -344,46 +330,39 @@ impl BackupStore {
         Ok(segment)
     }
 
-    /// Deletes the objects before the snapshot `keep`. Snapshots go first, so that an
-    /// interruption leaves none whose segments are missing.
-    pub(super) async fn prune(
-        &self,
-        timeline: &Timeline,
-        keep: SnapshotName,
-    ) -> Result<(), BackupError> {
-        let catalog = self.catalog(timeline).await?;
-        if !catalog.snapshots.contains(&keep) {
-            // Something else has deleted the snapshot, so the older objects are still needed.
-            return Ok(());
+    /// Tries each kind of request that a node needs, and names the first that fails.
+    pub(super) async fn check(&self, node: NodeId) -> Result<(), BackupError> {
+        if let Some(directory) = self.directory.clone() {
+            // Deleting an object would also delete the directory, if that has no other.
+            let check = move || {
+                std::fs::read_dir(&directory).and_then(|_| tempfile::tempfile_in(&directory))
+            };
+            let checked =
+                tokio::task::spawn_blocking(check).await.map_err(std::io::Error::other)?;
+            return checked.map(drop).map_err(|error| BackupError::Store(error.to_string()));
         }
-        let Catalog { snapshots, segments } = catalog.before(keep);
-        self.delete(snapshots.iter().map(|name| self.snapshot_path(timeline, *name)).collect())
-            .await?;
-        let encrypted = snapshots.into_iter().filter(|name| name.keys.is_some());
-        self.delete(encrypted.map(|name| self.snapshot_hash_path(timeline, name)).collect())
-            .await?;
-        self.delete(segments.into_iter().map(|name| self.segment_path(timeline, name)).collect())
-            .await
-    }
-
-    /// Deletes all objects of a timeline, snapshots first.
-    pub(super) async fn delete_timeline(&self, timeline: &Timeline) -> Result<(), BackupError> {
-        for folder in [SNAPSHOTS, LOG] {
-            let objects = self.objects.list(Some(&self.folder(timeline, folder)));
-            self.delete(objects.map_ok(|object| object.location).try_collect().await?).await?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<(), BackupError> {
-        let mut results = self.objects.delete_stream(stream::iter(paths).map(Ok).boxed());
-        while let Some(result) = results.next().await {
-            // A former owner may be deleting the same objects.
-            if !matches!(result, Err(object_store::Error::NotFound { .. })) {
-                result?;
-            }
-        }
-        Ok(())
+        let (folder, content) = (self.path(&[CHECKS]), Bytes::from_static(b"check"));
+        let (objects, path) = (&self.objects, folder.clone().join(node.to_string()));
+        objects.put(&path, content.clone().into()).await?;
+        let in_parts = async {
+            let mut upload = objects.put_multipart(&path).await?;
+            upload.put_part(content.into()).await?;
+            upload.complete().await?;
+            objects.put_multipart(&path).await?.abort().await
+        };
+        let failure =
+            |kind, error| BackupError::Store(format!("cannot {kind}: {}", explain(&error)));
+        let tried = [
+            objects.get(&path).await.map(drop).map_err(|it| failure("read", it)),
+            objects
+                .list_with_delimiter(Some(&folder))
+                .await
+                .map(drop)
+                .map_err(|it| failure("list", it)),
+            in_parts.await.map_err(|it| failure("upload in parts, or abort that", it)),
+            self.delete(vec![path.clone()]).await,
+        ];
+        tried.into_iter().collect()
     }
 
     pub(super) async fn put_watermarks(
@@ -423,52 +402,4 @@ pub(super) fn check_version(path: &Path, version: ClusterVersion) -> Result<(), 
     readable
         .check(version)
         .map_err(|mismatch| BackupError::Version { object: path.to_string(), mismatch })
-}
-
-pub(super) fn damaged(path: &Path, reason: impl ToString) -> BackupError {
-    BackupError::Damaged { object: path.to_string(), reason: reason.to_string() }
-}
-
-/// Converts the error of a request for one object.
-pub(super) fn missing(error: object_store::Error) -> BackupError {
-    match error {
-        object_store::Error::NotFound { path, .. } => BackupError::Missing(path),
-        error => error.into(),
-    }
-}
-
-impl From<object_store::Error> for BackupError {
-    fn from(error: object_store::Error) -> Self {
-        let mut message = error.to_string();
-        let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
-        if let Some(cause) = cause.map(ToString::to_string).filter(|text| !message.contains(text)) {
-            message = format!("{message}: {cause}");
-        }
-        Self::Store(without_response_body(&message))
-    }
-}
-
-/// Replaces an XML response in `message` with its error code, because S3 repeats the access key and
-/// the session token of a rejected request. The code comes first, so that it survives truncation.
-fn without_response_body(message: &str) -> String {
-    let Some((head, body)) = message.split_once('<') else { return message.to_owned() };
-    let code = body.split_once("Code>").and_then(|(_, rest)| rest.split_once('<'));
-    let head = head.trim_end_matches([' ', ':', '\n']);
-    code.map_or_else(|| head.to_owned(), |(code, _)| format!("{code}: {head}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_do_not_repeat_credentials() {
-        let response = "status 403: <?xml?><Error><Code>SignatureDoesNotMatch</Code>\
-            <CanonicalRequest>x-amz-security-token:hunter2</CanonicalRequest></Error>";
-        assert_eq!(without_response_body(response), "SignatureDoesNotMatch: status 403");
-        for location in ["s3://key:hunter2@bucket", "s3://b?secret=hunter2", "ftp://hunter2", ""] {
-            let error = BackupStore::open(location).unwrap_err().to_string();
-            assert!(error.starts_with("invalid") && !error.contains("hunter2"), "{error}");
-        }
-    }
 }

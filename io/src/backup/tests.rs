@@ -42,7 +42,9 @@ fn reader(dir: &TempDir, key: Option<&Identity>) -> BackupReader {
         std::fs::write(&file, key.to_string().expose_secret()).unwrap();
         file
     });
-    let reader = BackupReader::open(&dir.path().join("store").display().to_string(), &[]).unwrap();
+    let reader = BackupStore::open(&dir.path().join("store").display().to_string())
+        .and_then(BackupReader::new)
+        .unwrap();
     reader.with_identities(Identities::read(file.as_slice()).unwrap())
 }
 
@@ -131,7 +133,8 @@ impl Fixture {
     /// The result of an audit at each depth.
     fn audit(&mut self, snapshot: SnapshotName) -> [Option<Loss>; 3] {
         [AuditDepth::Probe, AuditDepth::Names, AuditDepth::Content].map(|depth| {
-            let audit = Audit { snapshot, end: self.engine.position().index, depth };
+            let audit =
+                Audit { snapshot, end: self.engine.position().index, depth, read_until: None };
             match self.call(BackupOp::Audit(timeline(1, 1), audit)) {
                 BackupOutput::Audited(Verdict::Intact { .. }) => None,
                 BackupOutput::Audited(Verdict::Lost(loss)) => Some(loss),

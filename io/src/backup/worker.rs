@@ -1,5 +1,6 @@
 //! Executes a node's backup calls on threads of their own.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,13 +9,13 @@ use std::time::{Duration, Instant};
 use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt as _};
 use quorate_core::backup::{
-    AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Stamp, Timeline,
-    Uptime, Verdict,
+    AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, Loss, SnapshotName, Stamp,
+    Timeline, Uptime, Verdict,
 };
 use quorate_core::configuration::{BackupRecipients, RecipientKeys};
 use quorate_core::engine::Fault;
 use quorate_core::transfer::ChunkData;
-use quorate_core::{Generation, WallTime};
+use quorate_core::{ClusterVersion, Generation, LogId, WallTime};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinSet;
@@ -35,9 +36,9 @@ const PART_BYTES: usize = 8 << 20;
 const PARTS_MAX: u64 = 9_000;
 /// How often a snapshot that waits for the store checks the copy's WAL and for a shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a snapshot waits for one request. A directory has no time limit of its own, and the core
+/// How long a snapshot waits for one write to a directory. That has no time limit of its own, and the core
 /// cannot tell a snapshot that hangs from a large one.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a shutdown waits for the last uploads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between log lines about failures.
@@ -63,6 +64,8 @@ struct Shared {
     last_logged: Mutex<Option<Instant>>,
     /// The keys of the last upload, and their parsed form.
     recipients: Mutex<(RecipientKeys, Recipients)>,
+    /// The object at which the pruning of each shard has stopped. The coordinator's is under the configuration log.
+    undeleted: Mutex<BTreeMap<LogId, Path>>,
 }
 
 impl BackupWorker {
@@ -72,8 +75,9 @@ impl BackupWorker {
         results: UnboundedSender<BackupResult>,
     ) -> std::io::Result<Self> {
         store.create_directory();
-        let (stopping, last_logged, recipients) = Default::default();
-        let shared = Arc::new(Shared { store, files, stopping, last_logged, recipients });
+        let (stopping, last_logged, recipients, undeleted) = Default::default();
+        let shared =
+            Arc::new(Shared { store, files, stopping, last_logged, recipients, undeleted });
         let (runtime, input_at) = (Some(store_runtime()?), Instant::now());
         Ok(Self { runtime, tasks: JoinSet::new(), shared, results, input_at })
     }
@@ -160,17 +164,26 @@ impl Shared {
                     .await?
             }
             BackupOp::Prune(timeline, keep) => {
-                let check =
-                    move |mut auditor: Auditor| auditor.check_snapshot(keep, AuditDepth::Content);
-                if let Some(loss) = self.with_auditor(timeline.clone(), check).await? {
-                    self.log_failure(&loss.to_string());
-                    return Ok(BackupOutput::Audited(Verdict::Lost(loss)));
-                }
-                store.prune(&timeline, keep).await?;
+                return self.deleting(timeline.log, self.prune(&timeline, keep)).await;
             }
             BackupOp::Audit(timeline, audit) => {
-                let verdict = self.with_auditor(timeline, move |auditor| auditor.audit(audit));
-                return verdict.await.map(BackupOutput::Audited);
+                // A complete read is not worth starting again.
+                let store = if audit.depth < AuditDepth::Content {
+                    store.clone()
+                } else {
+                    store.persistent()
+                };
+                let verdict =
+                    match self.with_auditor(store, timeline, move |it| it.audit(audit)).await {
+                        Err(BackupError::Archived(_)) => Verdict::Lost(match cluster_version {
+                            version if version >= ClusterVersion::SAFE_DEFAULTS => {
+                                Loss::Archived(audit.snapshot)
+                            }
+                            _ => Loss::DamagedSnapshot(audit.snapshot),
+                        }),
+                        verdict => verdict?,
+                    };
+                return Ok(BackupOutput::Audited(verdict));
             }
             BackupOp::ListManifests(cluster) => {
                 return store.manifests(cluster).await.map(BackupOutput::Manifests);
@@ -182,8 +195,19 @@ impl Shared {
                 store.put_manifest(name, &manifest, &self.parse(&recipients)?).await?
             }
             BackupOp::PruneManifests(keep, current) => {
-                store.prune_manifests(keep, &current).await?
+                self.deleting(LogId::CONFIGURATION, store.prune_manifests(keep, &current)).await?;
             }
+            BackupOp::FindManifest(cluster, name) => {
+                let found = store.has_manifest(cluster, name).await?.then_some(name);
+                return Ok(BackupOutput::Manifests(found.into_iter().collect()));
+            }
+            BackupOp::PutOrigin(first, former, since) => {
+                store.put_origin(&first, (former, since)).await?
+            }
+            BackupOp::Sweep(sweep) => {
+                self.deleting(LogId::CONFIGURATION, store.sweep(&sweep)).await?
+            }
+            BackupOp::Check(node) => store.check(node).await?,
             BackupOp::PutWatermarks(cluster, node, marks) => {
                 store.put_watermarks(cluster, node, &marks).await?;
             }
@@ -191,13 +215,52 @@ impl Shared {
         Ok(BackupOutput::Done)
     }
 
+    /// Runs `pruning`, unless the store still refuses the deletion at which the last one for `log` has stopped.
+    /// Pruning begins with reading what it keeps, which is expensive.
+    async fn deleting<T>(
+        &self,
+        log: LogId,
+        pruning: impl Future<Output = Result<T, BackupError>>,
+    ) -> Result<T, BackupError> {
+        let undeleted = crate::lock(&self.undeleted).get(&log).cloned();
+        self.store.delete(undeleted.into_iter().collect()).await?;
+        let result = pruning.await;
+        match &result {
+            Err(BackupError::NotDeleted { object, .. }) => {
+                crate::lock(&self.undeleted).insert(log, object.clone())
+            }
+            _ => crate::lock(&self.undeleted).remove(&log),
+        };
+        result
+    }
+
+    async fn prune(
+        self: &Arc<Self>,
+        timeline: &Timeline,
+        keep: SnapshotName,
+    ) -> Result<BackupOutput, BackupError> {
+        let check = move |mut auditor: Auditor| auditor.check_snapshot(keep, AuditDepth::Content);
+        match self.with_auditor(self.store.persistent(), timeline.clone(), check).await {
+            Ok(Some(loss)) => {
+                self.log_failure(&loss.to_string());
+                Ok(BackupOutput::Audited(Verdict::Lost(loss)))
+            }
+            // The objects before an archived one cannot be read either, and would otherwise stay for good.
+            Ok(None) | Err(BackupError::Archived(_)) => {
+                self.store.prune(timeline, keep).await.map(|()| BackupOutput::Done)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     async fn with_auditor<T: Send + 'static>(
         self: &Arc<Self>,
+        store: BackupStore,
         timeline: Timeline,
         read: impl FnOnce(Auditor) -> Result<T, BackupError> + Send + 'static,
     ) -> Result<T, BackupError> {
         let shared = self.clone();
-        let read = move || read(Auditor::new(&shared.store, &timeline, &shared.stopping));
+        let read = move || read(Auditor::new(&store, &timeline, &shared.stopping));
         let found = tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?;
         // The objects in a directory that has just been unmounted are not lost.
         self.store.check_directory().await.and(found)
@@ -274,7 +337,7 @@ impl SnapshotUpload<'_> {
         (path, hash_path): (&Path, Option<&Path>),
         multipart: &mut Option<Box<dyn MultipartUpload>>,
     ) -> Result<(), BackupError> {
-        let (store, bytes) = (&self.shared.store, self.source.bytes());
+        let (persistent, bytes) = (self.shared.store.persistent(), self.source.bytes());
         let part_bytes = usize::try_from(bytes / PARTS_MAX).unwrap_or(usize::MAX).max(PART_BYTES);
         let mut encoder = Encoder::new(&self.recipients)?;
         let mut hasher = blake3::Hasher::new();
@@ -291,14 +354,16 @@ impl SnapshotUpload<'_> {
                 let upload = match multipart {
                     Some(upload) => upload,
                     None => {
-                        self.wait(store.check_directory())?;
-                        multipart.insert(self.wait(store.objects.put_multipart(path))?)
+                        self.wait(persistent.check_directory())?;
+                        multipart.insert(self.wait(persistent.objects.put_multipart(path))?)
                     }
                 };
                 self.wait(upload.put_part(part.into()))?;
             }
         }
         let rest = encoder.finish()?;
+        // The node itself repeats a snapshot of one part, and meanwhile reports the error.
+        let store = if multipart.is_some() { &persistent } else { &self.shared.store };
         if let Some(hash_path) = hash_path {
             let hash = hasher.update(&rest).finalize().to_string();
             self.wait(store.put(hash_path, hash.into()))?;
@@ -318,13 +383,13 @@ impl SnapshotUpload<'_> {
         request: impl Future<Output = Result<T, impl Into<BackupError>>>,
     ) -> Result<T, BackupError> {
         let (mut request, started) = (pin!(request), Instant::now());
-        while started.elapsed() < REQUEST_TIMEOUT {
+        while self.shared.store.directory.is_none() || started.elapsed() < DIRECTORY_TIMEOUT {
             match Handle::current().block_on(timeout(POLL_INTERVAL, &mut request)) {
                 Ok(result) => return result.map_err(Into::into),
                 Err(_) => self.maintain()?,
             }
         }
-        let seconds = REQUEST_TIMEOUT.as_secs();
+        let seconds = DIRECTORY_TIMEOUT.as_secs();
         Err(BackupError::Store(format!("no answer to the upload of a snapshot within {seconds} s")))
     }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::backup::{AuditFailure, BackupReport};
+use quorate_core::backup::{AuditFailure, BackupReport, Timeline};
 use quorate_core::{Status, WallTime};
-use quorate_io::backup::format_time;
+use quorate_io::backup::{format_time, timeline_id};
 use serde::{Deserialize, Serialize};
 
 /// An owner's report is taken as current for this long. After that, its age counts as lag.
@@ -26,6 +26,9 @@ pub(crate) struct BackupView {
 pub(crate) struct ShardBackupView {
     pub(crate) database: String,
     pub(crate) shard: String,
+    /// The ID of its timeline. Empty from a server of release 0.3.
+    #[serde(default)]
+    pub(crate) timeline: String,
     /// The last log entry in the backup.
     pub(crate) lsn: u64,
     /// The time of the oldest snapshot. No earlier point can be restored.
@@ -79,9 +82,17 @@ impl BackupView {
             let lifetime = REPORT_LIFETIME + BackupReport::REST_MAX * u32::from(report.is_resting);
             let as_of = if now.since(report.time) < lifetime { report.time } else { now };
             let age_ms = |time| u64::try_from(as_of.since(time).as_millis()).unwrap_or(u64::MAX);
+            let (database, name) = (shard.database_name.to_owned(), shard.name.to_owned());
+            let timeline = Timeline {
+                database,
+                shard: name,
+                cluster: shard.config.cluster,
+                log: shard.shard.log,
+            };
             ShardBackupView {
-                database: shard.database_name.to_owned(),
-                shard: shard.name.to_owned(),
+                timeline: timeline_id(&timeline),
+                database: timeline.database,
+                shard: timeline.shard,
                 lsn: report.archived.0,
                 since: report.first_snapshot.map(format_time),
                 current_until: report.current_until.map(format_time),

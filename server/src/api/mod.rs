@@ -12,6 +12,7 @@ pub(crate) mod maintenance;
 pub(crate) mod node_info;
 pub(crate) mod settings;
 pub(crate) mod sql;
+pub(crate) mod timelines;
 pub(crate) mod usage;
 pub(crate) mod users;
 pub(crate) mod version;

@@ -31,7 +31,8 @@ Examples:
   quorate restore world/client_usa usa.sqlite --yes
   sqlite3 old.sqlite .dump | quorate restore demo - --yes
   quorate restore demo --from s3://bucket/prefix --at 2026-03-01T12:00:05Z
-  quorate restore demo --from /mnt/backups --lsn 4711 --as demo_before
+  quorate restore demo --at '10 minutes ago' --as demo_before
+  quorate restore demo --before 4711.2 --as demo_before
   quorate restore demo --from /mnt/backups --output demo.sqlite
 
 The file can be the output of `quorate backup`, any SQLite database, or SQL text such as a dump.
@@ -47,7 +48,7 @@ pub(crate) struct Restore {
     pub(super) database: String,
     /// SQL dump, or SQLite database that is not open in another program; - for standard input
     #[arg(conflicts_with = "from",
-        required_unless_present_any = ["from", "at", "lsn", "timeline", "new_name", "output"])]
+        required_unless_present_any = ["from", "at", "lsn", "before", "timeline", "new_name", "output"])]
     file: Option<PathBuf>,
     #[command(flatten)]
     pub(super) backup: PointInTime,

@@ -111,6 +111,8 @@ pub(crate) struct AppState {
     pub(crate) loopback: OnceLock<LoopbackPorts>,
     /// The cluster-wide settings that this node was started with.
     pub(crate) own_defaults: OnceLock<crate::own_defaults::OwnDefaults>,
+    /// The node's `--backup-to`, if it has one.
+    pub(crate) backup_location: OnceLock<String>,
     /// The permanent archives found when the node last started or joined.
     pub(crate) archives: watch::Sender<Vec<ArchiveView>>,
 }
@@ -175,6 +177,7 @@ impl AppState {
             tls,
             loopback: OnceLock::new(),
             own_defaults: OnceLock::new(),
+            backup_location: OnceLock::new(),
             archives: watch::Sender::default(),
             handle,
         }))
@@ -197,12 +200,12 @@ impl AppState {
     }
 
     /// Keeps the node's description of this process current, because the certificate is reloaded.
-    pub(crate) async fn describe_process(self: App, backup_location: Option<String>) {
+    pub(crate) async fn describe_process(self: App) {
         while !self.handle.has_stopped() {
             let info = ProcessInfo {
                 software: Some(env!("CARGO_PKG_VERSION").to_owned()),
                 certificate: self.tls.as_ref().and_then(|tls| tls.describe()),
-                backup_location: backup_location.clone(),
+                backup_location: self.backup_location.get().cloned(),
             };
             let wall = WallTime(crate::auth::unix_time() * 1_000_000);
             self.handle.describe_process(info, wall).await;
@@ -366,6 +369,7 @@ fn router(app: App) -> Router {
         .route("/admin/stop", post(routes::stop::stop))
         .route("/admin/merge", post(routes::admin::merge))
         .route("/admin/archives", get(routes::admin::archives))
+        .route("/admin/backups", get(routes::timelines::list))
         .route("/admin/servers/{server}", delete(routes::servers::remove))
         .route("/admin/servers/{server}/drain", put(routes::servers::drain))
         .route("/admin/servers/{server}/role", put(routes::servers::set_role))

@@ -82,7 +82,7 @@ impl Objects {
 
     pub(crate) fn audit(&self, audit: Audit) -> Verdict {
         let mut objects = 1;
-        let loss = self.snapshot_loss(audit.snapshot, audit.depth).or_else(|| {
+        let loss = self.snapshot_loss(audit.snapshot, audit.snapshot_depth()).or_else(|| {
             let read = |name| {
                 objects += 1;
                 Ok::<_, std::convert::Infallible>(self.segments[&name].is_some())
@@ -119,6 +119,18 @@ impl Objects {
             })?;
         }
         Ok(None)
+    }
+
+    /// The file that a restore up to `index` builds, if the intact objects still reach that far.
+    pub(crate) fn restore(
+        &self,
+        tier: &dyn Tier,
+        index: Index,
+    ) -> Result<Option<Vec<u8>>, Violation> {
+        let target = RestoreTarget::Index(index);
+        let Some(start) = target.snapshot_in(&self.intact()) else { return Ok(None) };
+        let (replay, file) = self.replay(tier, start, target)?;
+        Ok((replay.end() == Some(ReplayEnd::Reached)).then_some(file))
     }
 
     /// Replays the intact segments on the intact snapshot `start`, and returns the resulting file.

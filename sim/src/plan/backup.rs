@@ -127,6 +127,7 @@ impl BackupPlan {
         let (usual, odd) = rng.pick(&[("ab", ""), ("a", "x"), ("", "a")]);
         let keys = KeyPlan { usual, odd: (rng.index(hosts), odd), rotates: rng.one_in(2) };
         plan.keys = rng.one_in(2).then_some(keys);
+        plan.settings.reread_interval = settings.audit_interval * rng.pick(&[1, 3]);
         is_enabled.then_some(plan)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::configuration::RecoveredContent;
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault, Reader as _, SqlLimits, Work};
 use quorate_core::node::DirectRead;
@@ -65,6 +66,11 @@ impl MemoryVolume {
             CopyCall::Import { origin, live: Some(live), .. } => {
                 let copy = (origin.log, *live);
                 Some(if self.is_intact(copy) { self.content(copy).cloned() } else { None })
+            }
+            CopyCall::Import { origin, .. }
+                if let Some(RecoveredContent::Upload(number)) = origin.recovered =>
+            {
+                self.files(log).store.uploads.get(&number).map(|file| MemoryEngine::from_file(file))
             }
             CopyCall::Import { origin, .. } => self.former.get(&(origin.node, origin.log)).cloned(),
             _ => None,

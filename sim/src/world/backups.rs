@@ -46,7 +46,7 @@ struct HangingUpload {
 /// The store that all hosts share.
 #[derive(Debug)]
 pub(super) struct BackupStore {
-    timelines: BTreeMap<ShardKey, StoredTimeline>,
+    pub(super) timelines: BTreeMap<ShardKey, StoredTimeline>,
     /// The manifests of each cluster, in all locations alike.
     manifests: BTreeMap<ClusterId, StoredManifests>,
     /// The index that each backup must reach in the fault-free phase.
@@ -216,7 +216,7 @@ impl World {
             self.counts.add(Count::BackupLosses);
             trace_host!(self, host, Copies(timeline.log), "the store of host {host} loses objects");
         }
-        let reads = matches!(op, BackupOp::Audit(..) | BackupOp::Prune(..));
+        let reads = matches!(op, BackupOp::Audit(..) | BackupOp::Prune(..) | BackupOp::Check(_));
         if reads && has_faults && plan.write_only_host == Some(host) {
             if !timed_out {
                 self.reply_from_store(process, id, Err("access denied".into()));
@@ -274,6 +274,22 @@ impl World {
             BackupOp::ListManifests(cluster) => {
                 output = BackupOutput::Manifests(manifests.entry(cluster).or_default().listed());
             }
+            BackupOp::FindManifest(cluster, name) => {
+                let found = manifests.entry(cluster).or_default().listed().take(&name);
+                output = BackupOutput::Manifests(found.into_iter().collect());
+            }
+            BackupOp::PutOrigin(first, former, _) => {
+                ensure(self.checks.is_abandoned(former), "backup-pruned-too-far", || {
+                    format!("{:?} claims to continue the running {former:?}", first.cluster)
+                })?;
+            }
+            BackupOp::Sweep(sweep) => {
+                let is_old = plan.wrong_clock.is_some() || sweep.continued_before <= cutoff;
+                ensure(is_old, "backup-pruned-too-far", || {
+                    format!("a sweep reaches {:?}; {cutoff:?} is retained", sweep.continued_before)
+                })?;
+            }
+            BackupOp::Check(_) => {}
             BackupOp::ListOtherClusters(own) => {
                 output = BackupOutput::Clusters(self.store.other_clusters(own).collect());
             }

@@ -170,6 +170,7 @@ try {
   await open("Backups");
   await see("#backup-store", /store.*Not encrypted/);
   await see('#backup-list tr[data-name="demo"]', /behind.*Z.*Z/);
+  await see('#backup-timelines tr[data-name="demo"]', /\.\d{6}Z.*\.\d{6}Z/);
   await press("Snapshot demo");
   await press("Confirm");
   await see("#message.good", "Stored a snapshot of demo");

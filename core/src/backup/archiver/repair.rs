@@ -10,6 +10,7 @@ use crate::backup::{
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::time::Time;
+use crate::version::ClusterVersion;
 
 /// The objects that the store has lost, and the progress of their replacement.
 ///
@@ -57,7 +58,7 @@ impl Losses {
         sometimes!(BackupLossFound);
         self.needs_listing = true;
         match loss {
-            Loss::MissingSnapshot(name) | Loss::DamagedSnapshot(name) => {
+            Loss::MissingSnapshot(name) | Loss::DamagedSnapshot(name) | Loss::Archived(name) => {
                 self.snapshots.insert(name);
             }
             Loss::DamagedSegment(name) => self.repeated = self.segments.replace(name),
@@ -102,7 +103,7 @@ impl Archiver {
         &mut self,
         now: Time,
         lane: Lane,
-        peers: &[NodeId],
+        peers: (&[NodeId], ClusterVersion),
     ) -> Option<(Audit, Option<NodeId>)> {
         let claim = self.claim()?;
         Some(self.cycle_mut(lane).begin(now, claim, peers))

@@ -6,6 +6,7 @@ mod calls;
 mod predecessor;
 mod recipients;
 mod requests;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,6 +15,7 @@ use self::calls::{Caller, Calls, Overdue};
 use self::predecessor::PredecessorSearch;
 use self::recipients::RecipientChoice;
 use self::requests::SnapshotRequest;
+use self::watch::Watch;
 use crate::backup::{
     AgreedClock, Archiver, Attempts, BackupCall, BackupMessage, BackupOp, BackupOutput,
     BackupReport, BackupResult, BackupSettings, BackupStatus, ManifestArchiver, READING_INTERVAL,
@@ -29,7 +31,7 @@ use crate::wire::{LOGS_MAX, Packet};
 
 /// The archivers run this many times per [`BackupSettings::interval`] or audit interval.
 const TICKS_PER_INTERVAL: u32 = 5;
-/// Watermarks are stored once per this many intervals.
+/// Watermarks are stored at most once per this many intervals.
 const INTERVALS_PER_WATERMARK: u32 = 5;
 /// A server counts as backing up until it has omitted this many requests for the wall clock.
 const READINGS_MISSED_MAX: u32 = 10;
@@ -78,10 +80,16 @@ pub(crate) struct Backups {
     /// Present while this node is the coordinator.
     manifests: Option<ManifestArchiver>,
     predecessor: PredecessorSearch,
+    watch: Watch,
+    /// The trial of each kind of request, until it has succeeded.
+    check: Attempts,
+    is_checked: bool,
+    pruning_errors: BTreeMap<LogId, String>,
     errors: u64,
     next_tick: Option<Time>,
     next_report: Time,
     next_watermarks: Time,
+    watermarks_stored: Time,
     /// If the watermarks are to be stored, until when that waits for their renewal.
     watermarks_due: Option<Time>,
     audits: Audits,
@@ -193,6 +201,18 @@ impl Backups {
         self.reports.get(&log)
     }
 
+    /// Whether the backup of a shard has been failing for so long that this is critical.
+    pub(crate) fn is_down(&self, view: &View, log: LogId) -> bool {
+        let patience = view.node_config.backup.unwrap_or_default().failure_patience;
+        self.report(log).and_then(|it| self.watch.failing_for(view.now, log, it)) >= Some(patience)
+    }
+
+    /// Why a kind of request fails that no upload has needed yet, or that only pruning needs.
+    pub(crate) fn store_error(&self) -> Option<&String> {
+        let pruning = self.pruning_errors.values().next();
+        self.check.error().or(pruning).or_else(|| self.manifests.as_ref()?.upkeep_error())
+    }
+
     /// Another cluster with databases in the backup location, while this one has never had any.
     pub(crate) fn predecessor(&self, view: &View) -> Option<ClusterId> {
         self.predecessor.found(view.cluster_config?)
@@ -249,6 +269,7 @@ impl Backups {
             }
             self.find_overdue_calls(cx, settings);
             self.drive_manifests(cx, settings, wall);
+            self.drive_check(cx);
             // A joining node that replays the configuration log has not seen the databases yet.
             if let Some(config) = cx.cluster_config
                 && cx.is_server(cx.id())
@@ -286,6 +307,16 @@ impl Backups {
         command
     }
 
+    fn drive_check(&mut self, cx: &mut Context) {
+        if self.watch.take_recovery() {
+            self.check.expedite();
+        }
+        if !self.is_checked && self.check.is_ready(cx.now) {
+            self.check.begin();
+            self.call(cx, Caller::Check, BackupOp::Check(cx.id()));
+        }
+    }
+
     fn find_overdue_calls(&mut self, cx: &mut Context, settings: BackupSettings) {
         let (patience, slots) =
             (settings.store_patience, cx.node_config.node_limits.backup_uploads_max);
@@ -317,10 +348,12 @@ impl Backups {
         let may_upload = self.may_upload(cx);
         let archiver = self.manifests.get_or_insert_with(|| ManifestArchiver::new(term, settings));
         if !may_upload {
-            archiver.cancel_retry();
-        } else if let Some(op) = archiver.next(cx.now, wall, config) {
-            self.call(cx, Caller::Manifests(term), op);
+            return archiver.cancel_retry();
         }
+        let (op, upkeep) =
+            (archiver.next(cx.now, wall, config), archiver.next_upkeep(cx.now, wall));
+        op.into_iter().for_each(|op| self.call(cx, Caller::Manifests(term), op));
+        upkeep.into_iter().for_each(|op| self.call(cx, Caller::Upkeep(term), op));
     }
 
     /// Ends the rest of a shard. Must follow every change to the shard or to its archiver.
@@ -338,7 +371,10 @@ impl Backups {
         }
         if view.now >= self.next_watermarks {
             self.next_watermarks = view.now + settings.interval * INTERVALS_PER_WATERMARK;
-            self.watermarks_due = Some(view.now + settings.interval);
+            let due = self.watch.watermarks_due(self.watermarks_stored);
+            if view.now >= due || self.watermarks.error().is_some() {
+                self.watermarks_due = Some(view.now + settings.interval);
+            }
         }
         self.next_renewal = self.next_watermarks.min(view.now + BackupReport::REST_MAX);
         for log in Vec::from_iter(self.archivers.keys().copied()) {
@@ -389,6 +425,7 @@ impl Backups {
     /// Ends the archiver of a shard, if there is one, and uploads its remaining entries.
     pub(crate) fn finish(&mut self, cx: &mut Context, log: LogId) {
         self.reading.remove(&log);
+        self.pruning_errors.remove(&log);
         let Some(archiver) = self.archivers.remove(&log) else { return };
         self.activate(cx, log);
         let caller = Caller::Upload(log, archiver.term());
@@ -402,6 +439,7 @@ impl Backups {
 
     /// Ends all archivers because the node is shutting down gracefully.
     pub(crate) fn finish_all(&mut self, cx: &mut Context) {
+        self.put_watermarks(cx);
         while let Some(log) = self.archivers.keys().next().copied() {
             self.finish(cx, log);
         }
@@ -417,6 +455,7 @@ impl Backups {
     /// Forgets the reports about shards that no longer exist.
     pub(crate) fn retain_shards(&mut self, exists: impl Fn(&LogId) -> bool) {
         self.reports.retain(|log, _| exists(log));
+        self.watch.retain_shards(exists);
     }
 
     fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
@@ -435,8 +474,12 @@ impl Backups {
             renewal.take_if(|by| is_renewed || *by <= now);
             let is_up_to_date = archiver.is_up_to_date(now, wall, shard);
             if is_up_to_date {
-                archiver.cancel_retries();
+                archiver.cancel_retries(now, wall);
             }
+            match archiver.pruning_error() {
+                Some(error) => self.pruning_errors.insert(*log, error.clone()),
+                None => self.pruning_errors.remove(log),
+            };
             if !shard.is_idle() || !is_up_to_date {
                 self.uploads.push(*log);
                 self.maintenance.push(*log);
@@ -445,10 +488,12 @@ impl Backups {
             if report.term > archiver.term() {
                 return true;
             }
+            let before = watch::progress(report);
             archiver.update_report(now, report);
             let hang = self.overdue.affects(*log).then(|| unanswered(settings));
             let own_error = hang.or(obstacle.map(str::to_owned)).or(report.error.take());
             report.error = own_error.or_else(|| shared_error.clone());
+            self.watch.observe(now, *log, before, report);
             let may_rest = is_renewed && report.error.is_none() && rest > settings.interval;
             let rests = may_rest && archiver.rest_until(now + rest, wall + rest, shard);
             // A rest is no lag, so the report keeps its time while it has the watermark from before.
@@ -491,6 +536,7 @@ impl Backups {
                 if shard.is_some_and(|shard| shard.set_archived(report.archived)) {
                     cx.shards.wake_soon(log);
                 }
+                self.watch.observe(view.now, log, watch::progress(known), &report);
                 *known = report;
             }
         }
@@ -498,14 +544,20 @@ impl Backups {
 
     fn store_watermarks(&mut self, cx: &mut Context) {
         let is_renewed = |due| self.active.values().flatten().all(|by| *by > due);
-        if !self.watermarks_due.is_some_and(is_renewed) || !self.watermarks.is_ready(cx.now) {
+        if self.watermarks_due.is_some_and(is_renewed) {
+            self.put_watermarks(cx);
+        }
+    }
+
+    fn put_watermarks(&mut self, cx: &mut Context) {
+        if !self.watermarks.is_ready(cx.now) {
             return;
         }
         let marks: Vec<_> = self.archivers.values().filter_map(Archiver::watermark).collect();
         if !marks.is_empty()
             && let Some(cluster) = cx.identity.known_cluster()
         {
-            self.watermarks_due = None;
+            (self.watermarks_due, self.watermarks_stored) = (None, cx.now);
             self.watermarks.begin();
             let op = BackupOp::PutWatermarks(cluster, cx.id(), marks);
             self.call(cx, Caller::Watermarks, op);
@@ -550,7 +602,7 @@ impl Backups {
     }
 
     fn call(&mut self, cx: &mut Context, caller: Caller, op: BackupOp) {
-        let id = self.calls.begin(cx.now, caller);
+        let id = self.calls.begin(cx.now, caller, &op);
         let recipients = recipients::current(cx);
         let cluster_version = cx.identity.cluster_version;
         cx.out.push_back(Output::Backup(BackupCall { id, op, recipients, cluster_version }));
@@ -592,27 +644,37 @@ impl Backups {
             outcome = Err(fault.to_string());
         }
         self.errors += u64::from(outcome.is_err());
-        if let Caller::Audit(link, id) = caller {
-            let verdict = outcome.map(|output| match output {
-                BackupOutput::Audited(verdict) => Some(verdict),
-                _ => None,
-            });
-            return self.answer_audit(cx, link, id, verdict.transpose());
-        }
-        if caller == Caller::Predecessor {
-            return self.predecessor.on_outcome(cx.now, settings, outcome);
-        }
-        if let Caller::Manifests(term) = caller {
-            if let Some(archiver) = self.manifests.as_mut().filter(|it| it.term() == term) {
-                archiver.on_outcome(cx.now, outcome);
+        let now = cx.now;
+        let (log, term) = match caller {
+            Caller::Upload(log, term) | Caller::Maintenance(log, term) => (log, term),
+            Caller::Audit(link, id) => {
+                let verdict = outcome.map(|output| match output {
+                    BackupOutput::Audited(verdict) => Some(verdict),
+                    _ => None,
+                });
+                return self.answer_audit(cx, link, id, verdict.transpose());
             }
-            return;
-        }
-        let (Caller::Upload(log, term) | Caller::Maintenance(log, term)) = caller else {
-            return match outcome {
-                Ok(_) => self.watermarks.succeed(),
-                Err(error) => self.watermarks.fail(cx.now, settings.interval, error),
-            };
+            Caller::Predecessor => return self.predecessor.on_outcome(now, settings, outcome),
+            Caller::Manifests(term) | Caller::Upkeep(term) => {
+                return match (self.manifests.as_mut().filter(|it| it.term() == term), caller) {
+                    (Some(archiver), Caller::Upkeep(_)) => archiver.on_upkeep(now, outcome),
+                    (Some(archiver), _) => archiver.on_outcome(now, outcome),
+                    (None, _) => {}
+                };
+            }
+            Caller::Check => {
+                self.is_checked = outcome.is_ok();
+                return match outcome {
+                    Ok(_) => self.check.succeed(),
+                    Err(error) => self.check.postpone(now, &settings, error),
+                };
+            }
+            Caller::Watermarks => {
+                return match outcome {
+                    Ok(_) => self.watermarks.succeed(),
+                    Err(error) => self.watermarks.fail(now, settings.interval, error),
+                };
+            }
         };
         let archiver = self.archivers.get_mut(&log).filter(|archiver| archiver.term() == term);
         let (Some(archiver), Some(shard)) = (archiver, cx.shards.shard(log)) else { return };

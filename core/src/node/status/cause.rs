@@ -261,9 +261,21 @@ causes! {
     /// Server: other servers back up continuously, but it does not.
     BackupOff
         => Kind::new(Warning, "backup_off", "BACKUP OFF");
+    /// Shard: its backup has been failing for [`failure_patience`](crate::backup::BackupSettings).
+    BackupDown
+        => Kind::new(Critical, "backup_down", "BACKUP DOWN").unshared();
+    /// Server: a kind of request that it needs from the backup store fails with `error`.
+    BackupRequestFailing { error: String }
+        => Kind::new(Warning, "backup_request_failing", "BACKUP STORE");
 }
 
 impl Cause {
+    /// Whether a node sends it to its peers in a cluster of this version.
+    pub(super) fn is_shared_at(&self, version: ClusterVersion) -> bool {
+        let is_new = matches!(self, Self::BackupRequestFailing { .. });
+        self.kind().is_shared && (!is_new || version >= ClusterVersion::SAFE_DEFAULTS)
+    }
+
     /// Whether the shard is *lost*: it makes no progress until a server returns or an operator acts.
     pub(super) fn is_shard_loss(&self) -> bool {
         matches!(

@@ -109,7 +109,8 @@ impl Monitor {
         self.since.retain(|(code, _), (_, found)| {
             *found == now || *code == NO_OWNER && now.since(*found) < delay * NO_OWNER_GAP_DELAYS
         });
-        own.retain(|condition| condition.kind().is_shared && self.is_listed(cx, condition));
+        let version = cx.identity.cluster_version;
+        own.retain(|it| it.cause.is_shared_at(version) && self.is_listed(cx, it));
         keep_most_urgent(&mut own, CONDITIONS_BYTES_MAX);
         if own != self.shared {
             self.shared = own;

@@ -39,6 +39,8 @@ impl Inspector<'_> {
         }
         let manifest_error = self.backups.unreported_manifest_error(self);
         own.extend(manifest_error.map(|error| Cause::BackupManifestFailing { error }));
+        let store_error = self.backups.store_error().cloned();
+        own.extend(store_error.map(|error| Cause::BackupRequestFailing { error }));
         let subject = || Subject::Server(self.server_name());
         found.extend(own.into_iter().map(|cause| Condition { subject: subject(), cause }));
         self.check_cluster(found);

@@ -49,7 +49,8 @@ impl Inspector<'_> {
             });
             // A store that cannot be written usually cannot be read either.
             let gap = report.is_interrupted.then_some(Cause::BackupInterrupted);
-            for cause in failing.or(audit).into_iter().chain(gap) {
+            let down = self.backups.is_down(self, log).then_some(Cause::BackupDown);
+            for cause in failing.or(audit).into_iter().chain(gap).chain(down) {
                 found.push(Condition { subject: Subject::Shard(shard.into()), cause });
             }
         }

@@ -495,6 +495,18 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("{subject} cannot back up the list of databases and the users: {error}"),
             format!("Check the backup store, and the access of {subject} to it; it keeps trying"),
         ),
+        Cause::BackupDown => (
+            format!("the backup of {subject} has been failing for more than an hour"),
+            "Repair the backup, whose error is listed too. Until then, `quorate backup` writes a file"
+                .to_owned(),
+        ),
+        Cause::BackupRequestFailing { error } => (
+            format!("a kind of request that {subject} needs from the backup store fails: {error}"),
+            "Allow it to list, read, write and delete objects, and to abort multipart uploads. The \
+             backup keeps growing while deletes fail. The server tries again within an hour, and when \
+             it restarts"
+                .to_owned(),
+        ),
         Cause::BackupInterrupted => (
             format!(
                 "the log of {subject} was compacted before the backup had stored it, so no later \
@@ -507,7 +519,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::BackupLost { loss } => (
             format!("the backup of {subject} cannot be restored: {loss}"),
             "The owner uploads a replacement. Find out what deletes or changes objects in the \
-             store, such as an expiry rule; `quorate backups list` shows what is left"
+             store, such as a lifecycle rule; `quorate backups list` shows what is left"
                 .to_owned(),
         ),
         Cause::BackupUnreadable { server, reason } => (

@@ -15,6 +15,9 @@ use crate::time::{Time, WallTime};
 #[derive(Default)]
 pub(super) struct TestStore {
     unreachable: bool,
+    /// The number of requests to delete, if they are refused.
+    refused_deletes: Option<usize>,
+    watermark_puts: usize,
     /// Earlier calls are executed only then.
     pub(super) hangs_until: Time,
     /// The timeline, if there are several. Each of the others has a store in `others`.
@@ -64,6 +67,12 @@ impl TestStore {
             _ if self.unreachable => {
                 return BackupResult { id: call.id, outcome: Err("unreachable".to_owned()) };
             }
+            BackupOp::Prune(..) | BackupOp::Check(_)
+                if let Some(count) = &mut self.refused_deletes =>
+            {
+                *count += 1;
+                return BackupResult { id: call.id, outcome: Err("cannot delete".to_owned()) };
+            }
             BackupOp::List(ref timeline)
             | BackupOp::PutSegment(ref timeline, _)
             | BackupOp::PutSnapshot(ref timeline, ..)
@@ -105,7 +114,10 @@ impl TestStore {
                 self.snapshots.retain(|name, _| !obsolete.snapshots.contains(name));
                 self.segments.retain(|name, _| !obsolete.segments.contains(name));
             }
-            BackupOp::PutWatermarks(_, node, marks) => _ = self.watermarks.insert(node, marks),
+            BackupOp::PutWatermarks(_, node, marks) => {
+                self.watermark_puts += 1;
+                self.watermarks.insert(node, marks);
+            }
             BackupOp::ListManifests(_) => {
                 output = BackupOutput::Manifests(self.manifests.keys().copied().collect());
             }
@@ -117,6 +129,11 @@ impl TestStore {
             BackupOp::PutManifest(name, manifest) => {
                 self.manifests.insert(name, Manifest::clone(&manifest));
             }
+            BackupOp::FindManifest(_, name) => {
+                let found = self.manifests.contains_key(&name).then_some(name);
+                output = BackupOutput::Manifests(found.into_iter().collect());
+            }
+            BackupOp::PutOrigin(..) | BackupOp::Sweep(_) | BackupOp::Check(_) => {}
             BackupOp::PruneManifests(keep, _) => {
                 let kept: Vec<_> = self.manifests[&keep].timelines().collect();
                 for (_, old) in self.manifests.extract_if(..keep, |_, _| true) {
@@ -395,24 +412,82 @@ fn failure_of_a_pruning_that_is_no_longer_due_is_forgotten() {
     world.run(SECOND * 5);
     world.store.unreachable = true;
     world.run(SECOND * 12);
-    assert!(has_condition(&world, 0, "backup_failing"));
+    assert!(has_condition(&world, 0, "backup_request_failing"));
     world.store.clocks.insert("n0".to_owned(), -DAY);
     world.run(SECOND * 2);
     world.store.unreachable = false;
-    world.wait(SECOND * 40, |world| !has_condition(world, 0, "backup_failing"));
+    world.wait(SECOND * 40, |world| !has_condition(world, 0, "backup_request_failing"));
     assert!(world.store.snapshots.len() > 1, "nothing was pruned");
+}
+
+#[test]
+fn store_that_refuses_deletes_is_named_at_the_start_and_asked_ever_less_often() {
+    let (mut world, _) = backed_up(3, |_| {});
+    world.store.refused_deletes = Some(0);
+    world.restart(1);
+    world.run(SECOND * 300);
+    assert!((0..3).all(|at| has_condition(&world, at, "backup_request_failing")));
+    assert!(!has_condition(&world, 0, "backup_failing"));
+    assert_matches!(world.store.refused_deletes, Some(1..=10));
+}
+
+#[test]
+fn refused_pruning_delays_no_snapshot_and_is_never_critical() {
+    let (mut world, _) = backed_up(1, |machine| {
+        let settings = machine.config.backup.as_mut().unwrap();
+        (settings.snapshot_interval, settings.retention) = (SECOND * 3, SECOND * 5);
+        settings.failure_patience = SECOND * 10;
+    });
+    world.store.refused_deletes = Some(0);
+    for key in 0..40 {
+        insert_keys(&mut world, 0, key..key + 1);
+        world.run(SECOND);
+    }
+    assert!(world.store.snapshots.len() >= 10, "{}", world.store.snapshots.len());
+    let codes = Vec::from_iter(world.status(0).conditions.iter().map(|it| it.kind().code));
+    assert_eq!(codes, ["backup_request_failing"]);
+    world.store.refused_deletes = None;
+    world.wait(SECOND * 20, |world| world.status(0).conditions.is_empty());
+    assert!(world.store.snapshots.len() <= 3);
+}
+
+#[test]
+fn backup_that_keeps_failing_becomes_critical_on_every_server() {
+    let (mut world, _) = backed_up(3, |machine| {
+        machine.config.backup.as_mut().unwrap().failure_patience = SECOND * 60;
+    });
+    world.store.unreachable = true;
+    insert_keys(&mut world, 0, 0..1);
+    world.run(SECOND * 55);
+    assert!(has_condition(&world, 0, "backup_failing") && !has_condition(&world, 0, "backup_down"));
+    world.run(SECOND * 10);
+    assert!((0..3).all(|at| has_condition(&world, at, "backup_down")));
+    world.store.unreachable = false;
+    world.wait(SECOND * 40, |world| world.status(0).conditions.is_empty());
 }
 
 #[test]
 fn idle_shard_stays_current_through_watermarks_alone() {
     let (mut world, log) = backed_up(3, |_| {});
     let (segments, idle_since) = (world.store.segments.len(), world.now);
-    world.run(SECOND * 30);
-    let owner = owner(&world, log);
+    world.run(SECOND * 200);
+    let (owner, puts) = (owner(&world, log), world.store.watermark_puts);
+    world.run(Watermark::PAUSE_MAX * 2);
+    assert_matches!(world.store.watermark_puts - puts, 1 | 2);
     let mark = world.store.watermarks[&world.id(owner)][0];
     assert_eq!(mark.index, world.shard(owner, log).log().commit());
-    assert!(mark.time > TestStore::wall(idle_since + SECOND * 23));
+    assert!(mark.time > TestStore::wall(idle_since + SECOND * 190 + Watermark::PAUSE_MAX));
     assert_eq!((world.store.snapshots.len(), world.store.segments.len()), (1, segments));
+}
+
+#[test]
+fn write_ends_the_pause_of_the_watermarks() {
+    let (mut world, log) = backed_up(3, |_| {});
+    world.run(SECOND * 150);
+    let written = insert_until(&mut world, 0, 0..1);
+    world.run(SECOND * 7);
+    let mark = world.store.watermarks[&world.id(owner(&world, log))][0];
+    assert!(mark.time > TestStore::wall(written));
 }
 
 #[test]
@@ -850,7 +925,7 @@ fn idle_shard_is_reported_only_with_its_watermark_and_shows_no_lag() {
         reports.insert(report.uptime);
         assert!(report.time.since(report.current_until.unwrap()) < SECOND, "{report:?}");
         let stored = world.store.watermarks[&world.id(owner)][0];
-        assert!(TestStore::wall(world.now).since(stored.time) < SECOND * 6);
+        assert!(TestStore::wall(world.now).since(stored.time) < Watermark::PAUSE_MAX + SECOND * 6);
     }
     assert!(visits.len() <= 10 && reports.len() <= 4, "{visits:?}, {reports:?}");
 }

@@ -1,24 +1,23 @@
-//! `quorate backups`: lists and verifies continuous backups, which needs no running node, and
-//! requests snapshots and changes of the keys.
+//! `quorate backups`: lists and verifies continuous backups, which needs no running node, undoes a
+//! transaction, and requests snapshots and changes of the keys.
 
-mod fate;
+mod progress;
 pub(crate) mod recipients;
 pub(crate) mod restore;
 mod revocations;
 mod snapshot;
+mod timeline;
+mod transactions;
+mod undo;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use quorate_core::backup::RestorableRange;
-use quorate_io::backup::{
-    BackupError, BackupReader, History, Identities, format_time, timeline_id,
-};
+use quorate_io::backup::{BackupError, BackupReader, BackupStore, Identities};
 use quorate_io::sqlite::scratch_directory;
-use serde::Serialize;
 use tempfile::TempDir;
 
-use self::fate::{Fate, fates};
+use crate::api::timelines::{Fate, RangeView, TimelineView};
 use crate::api_client::Client;
 use crate::cli::{SERVICE_SETTINGS, Target, parse_database_name};
 use crate::exit::Failure;
@@ -37,6 +36,23 @@ Example:
 
 Needs space for one shard in TMPDIR or /var/tmp. Exits with 1 if it finds a problem.")]
     Verify(Selection),
+    /// List the transactions of a period, with their users and the numbers of changed rows
+    #[command(after_help = "\
+Examples:
+  quorate backups transactions demo --table orders --min-rows 100
+  quorate backups transactions demo --since 'yesterday 14:00' --until 'yesterday 15:00'
+
+Pass an ID to `quorate backups undo` or `quorate restore --before`. No row's content is printed.")]
+    Transactions(transactions::Transactions),
+    /// Put back the rows that a transaction deleted or overwrote, and keep all newer work
+    #[command(after_help = "\
+Example:
+  quorate backups undo demo 4711.2 --data a
+
+Shows its plan first, and then writes the rows in one transaction. If a key has been reused or a row
+has changed since, it names them and changes nothing. Needs space for two copies of the shard in
+TMPDIR or /var/tmp.")]
+    Undo(undo::Undo),
     /// Upload a snapshot of a database now, and wait until it is stored
     #[command(after_help = "\
 Example:
@@ -92,11 +108,12 @@ impl StoreArgs {
             identities.map_err(|error| Failure::Usage(format!("--identity {error}")))?;
         // An operator's shell on a server lacks the variables that systemd gives the node. They are
         // taken together or not at all, so that no key is sent to the endpoint of another store.
-        let has_own =
-            std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"));
+        let has_own = std::env::vars_os()
+            .any(|(name, value)| name.as_encoded_bytes().starts_with(b"AWS_") && !value.is_empty());
         let settings = if has_own { None } else { std::fs::read_to_string(SERVICE_SETTINGS).ok() };
         let variables = store_variables(settings.as_deref().unwrap_or_default());
-        Ok(BackupReader::open(&location, &variables)?.with_identities(identities))
+        let store = BackupStore::open_with(&location, &variables, Some(progress::observer()))?;
+        Ok(BackupReader::new(store.persistent())?.with_identities(identities))
     }
 }
 
@@ -124,64 +141,6 @@ fn location_at(target: &Target) -> Result<String, Failure> {
     }
 }
 
-/// A timeline in the output of `list` and `verify`.
-#[derive(Debug, Serialize)]
-struct TimelineView {
-    database: String,
-    shard: String,
-    timeline: String,
-    ended: Option<Fate>,
-    snapshots: usize,
-    segments: usize,
-    newest_snapshot_lsn: Option<u64>,
-    ranges: Vec<RangeView>,
-    /// The problems that `verify` has found, or `None` if the timeline was only listed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    problems: Option<Vec<String>>,
-}
-
-/// Restorable points without a gap. All bounds are inclusive.
-#[derive(Debug, Serialize)]
-struct RangeView {
-    first_lsn: u64,
-    last_lsn: u64,
-    from: String,
-    until: String,
-}
-
-impl TimelineView {
-    fn all(reader: &BackupReader, histories: &[History]) -> Result<Vec<Self>, BackupError> {
-        let all = histories.iter().zip(fates(reader, histories)?);
-        Ok(all.map(|(history, ended)| Self::new(history, ended)).collect())
-    }
-
-    fn new(history: &History, ended: Option<Fate>) -> Self {
-        let view = |range: &RestorableRange| {
-            // A restore entry is the first point that the range does not cover.
-            let excluded = u64::from(range.ends_with_restore);
-            let mut until = history.end_time(range);
-            until.0 = until.0.saturating_sub(excluded);
-            RangeView {
-                first_lsn: range.start.at.index.0,
-                last_lsn: range.end.index.0 - excluded,
-                from: format_time(range.start.taken.time),
-                until: format_time(until),
-            }
-        };
-        Self {
-            database: history.timeline.database.clone(),
-            shard: history.timeline.shard.clone(),
-            timeline: timeline_id(&history.timeline),
-            ended,
-            snapshots: history.catalog.snapshots.len(),
-            segments: history.catalog.segments.len(),
-            newest_snapshot_lsn: history.catalog.snapshots.last().map(|newest| newest.at.index.0),
-            ranges: history.catalog.ranges().iter().map(view).collect(),
-            problems: None,
-        }
-    }
-}
-
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         match error {
@@ -194,6 +153,8 @@ impl From<BackupError> for Failure {
 pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
     let selection = match args {
         Backups::List(selection) | Backups::Verify(selection) => selection,
+        Backups::Transactions(args) => return transactions::run(args),
+        Backups::Undo(args) => return undo::run(args),
         Backups::Snapshot(args) => return snapshot::run(args),
         Backups::Recipients(args) => return recipients::run(args),
     };

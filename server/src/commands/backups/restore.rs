@@ -7,44 +7,47 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_core::backup::{ClockDoubt, RestoreTarget, Timeline};
+use quorate_core::backup::{ClockDoubt, LogPlace, RestoreTarget, Timeline, Watermark};
 use quorate_core::configuration::MAIN;
 use quorate_core::{Index, WallTime};
 use quorate_io::backup::{
-    BackupError, BackupReader, History, RestorePoint, format_time, parse_time, select_history,
-    timeline_id, wall_clock,
+    BackupError, BackupReader, History, RestorePoint, format_time, read_time, timeline_id,
+    wall_clock,
 };
 use serde_json::json;
 
-use super::fate::{Fate, fates};
-use super::{StoreArgs, TimelineView, format_ranges, revocations, working_dir};
+use super::timeline::{Point, find_history};
+use super::{StoreArgs, revocations, working_dir};
 use crate::api::databases::CreateRequest;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
-use crate::cli::parse_database_name;
+use crate::cli::{Target, parse_database_name};
 use crate::commands::database_file::DatabaseSource;
 use crate::commands::restore::{Restore, replace_contents};
 use crate::commands::{db, import};
 use crate::exit::Failure;
 use crate::output::{print, print_json};
 
-/// A restore to a time this recent waits for the backup to reach it. Twice the default interval
-/// between watermarks.
-const RECENT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A restore to a time this recent waits for the backup to reach it.
+const RECENT: Duration = Watermark::PAUSE_MAX.saturating_add(Duration::from_secs(10));
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flags of `quorate restore` for continuous backups.
 #[derive(Args, Debug)]
 pub(crate) struct PointInTime {
     #[command(flatten)]
     store: StoreArgs,
-    /// Include exactly the transactions committed by this time, such as 2026-03-01T12:00:05Z
-    /// [default: everything in the backup]
-    #[arg(long, value_name = "TIME", value_parser = time, conflicts_with_all = ["lsn", "file"])]
+    /// Include exactly the transactions committed by this time, such as 2026-03-01T12:00:05Z,
+    /// '2026-03-01 13:00' or '10 minutes ago' [default: everything in the backup]
+    #[arg(long, value_name = "TIME", value_parser = read_time, allow_hyphen_values = true,
+        conflicts_with_all = ["lsn", "file"])]
     at: Option<WallTime>,
     /// Include the log entries up to this one, as reported in the response to a write
     #[arg(long, value_name = "N", conflicts_with = "file")]
     lsn: Option<u64>,
+    /// Stop just before this transaction, as listed by `quorate backups transactions`
+    #[arg(long, value_name = "ID", conflicts_with_all = ["at", "lsn", "file"])]
+    before: Option<LogPlace>,
     /// The timeline to use, or a prefix of it, if `quorate backups list` shows several
     #[arg(long, value_name = "ID", conflicts_with = "file")]
     timeline: Option<String>,
@@ -56,11 +59,13 @@ pub(crate) struct PointInTime {
     output: Option<PathBuf>,
 }
 
-pub(crate) fn time(text: &str) -> Result<WallTime, &'static str> {
-    parse_time(text).ok_or(
-        "expected a time with a UTC offset, such as 2026-03-01T12:00:05Z or \
-         '2026-03-01 13:00:05.250+01:00'",
-    )
+impl PointInTime {
+    fn describe(&self, point: RestorePoint) -> String {
+        self.before.map_or_else(
+            || format!("at {point}"),
+            |place| format!("just before transaction {place}"),
+        )
+    }
 }
 
 pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
@@ -86,7 +91,7 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     }
     let dir = working_dir(None)?;
     let (file, timeline, point) = build(args, &reader, dir.path())?;
-    let description = format!("the backup of {} at {point}", args.database);
+    let description = format!("the backup of {} {}", args.database, options.describe(point));
     let inherit = |client: &Client| revocations::inherit(client, &reader, &timeline, database);
     if exists {
         return replace_contents(args, destination, (&file, Some(description)), inherit);
@@ -136,7 +141,8 @@ fn to_file(args: &Restore, reader: &BackupReader, output: &Path) -> Result<(), F
             "warning": clock_warning(point),
         }));
     }
-    print(&format!("restored {}/{} at {point} to {name}\n", timeline.database, timeline.shard))
+    let (Timeline { database, shard, .. }, point) = (timeline, args.backup.describe(point));
+    print(&format!("restored {database}/{shard} {point} to {name}\n"))
 }
 
 /// Builds the requested database in `dir`.
@@ -145,14 +151,17 @@ fn build(
     reader: &BackupReader,
     dir: &Path,
 ) -> Result<(PathBuf, Timeline, RestorePoint), Failure> {
-    let PointInTime { at, lsn, .. } = args.backup;
-    let mut history = find_history(args, reader, dir)?;
-    while let Some(time) = at.filter(|time| is_expected_soon(&history, *time)) {
-        std::thread::sleep(POLL_INTERVAL.min(RECENT.saturating_sub(wall_clock().since(time))));
-        history = reader.histories(vec![history.timeline])?.remove(0);
+    let PointInTime { at, lsn, before, ref timeline, .. } = args.backup;
+    let of_entry =
+        lsn.map(|lsn| RestoreTarget::Index(Index(lsn))).or(before.map(RestoreTarget::Before));
+    let point = at.map_or(if of_entry.is_some() { Point::Entry } else { Point::End }, Point::Time);
+    let mut history = find_history(reader, (&args.database, timeline.as_deref()), point, dir)?;
+    if let Some(time) = at {
+        eprintln!("note: --at is {}", format_time(time));
+        history = await_time(reader, history, time, &args.target)?;
     }
-    let last = lsn.map_or(history.last_index(), Index);
-    let target = at.map_or(RestoreTarget::Index(last), RestoreTarget::Time);
+    let target = at.map(RestoreTarget::Time).or(of_entry);
+    let target = target.unwrap_or(RestoreTarget::Index(history.last_index()));
     let (file, point) = reader.restore(&history, target, dir).map_err(|error| {
         let hint = match &error {
             BackupError::Incomplete { last, .. } => {
@@ -187,69 +196,39 @@ pub(crate) fn clock_warning(point: RestorePoint) -> Option<String> {
     ))
 }
 
-/// Whether `time` has only just passed, and the backup does not cover it yet.
-fn is_expected_soon(history: &History, time: WallTime) -> bool {
-    let covered = history.catalog.ranges().iter().any(|range| history.end_time(range) >= time);
-    let now = wall_clock();
-    !covered && time <= now && now.since(time) < RECENT
-}
-
-fn find_history(args: &Restore, reader: &BackupReader, dir: &Path) -> Result<History, Failure> {
-    let (database, named_shard) = parse_database_name(&args.database)?;
-    let shard = named_shard.unwrap_or(MAIN);
-    let mut timelines = reader.timelines(Some(database))?;
-    if named_shard.is_none()
-        && let Some(other) = timelines.iter().find(|timeline| timeline.shard != MAIN)
-    {
-        eprintln!(
-            "warning: this restores only {database}/{MAIN}; the backup also has other shards, such \
-             as {database}/{}",
-            other.shard
-        );
-    }
-    let prefix = args.backup.timeline.as_deref().unwrap_or_default();
-    timelines.retain(|found| found.shard == shard && timeline_id(found).starts_with(prefix));
-    // A complete id is also a prefix of the ids of later logs.
-    if timelines.iter().any(|found| timeline_id(found) == prefix) {
-        timelines.retain(|found| timeline_id(found) == prefix);
-    }
-    if timelines.is_empty() {
-        return Err(Failure::Refused(format!(
-            "no matching backup of {database}/{shard} at this location; see `quorate backups list`"
-        )));
-    }
-    let histories = reader.histories(timelines)?;
-    if let Some(history) = select_history(&histories, args.backup.at) {
-        return Ok(history.clone());
-    }
-    // An LSN means something else in each timeline.
-    if args.backup.at.is_none()
-        && args.backup.lsn.is_none()
-        && let [only] = with_latest_data(reader, &histories, dir)?.as_slice()
-    {
-        let id = timeline_id(&only.timeline);
-        eprintln!("note: using timeline {id}; `quorate backups list {database}` shows the others");
-        return Ok(only.clone());
-    }
-    Err(Failure::Usage(format!(
-        "{database}/{shard} has several timelines, from different clusters or because it was \
-         recreated; nothing was changed. Choose one with --timeline:\n{}",
-        format_ranges(&TimelineView::all(reader, &histories)?).trim_end()
-    )))
-}
-
-/// Leaves out the timelines that never held a table, and those that another one continues.
-fn with_latest_data(
+/// Waits until the backup covers a `time` that has only just passed.
+fn await_time(
     reader: &BackupReader,
-    histories: &[History],
-    dir: &Path,
-) -> Result<Vec<History>, Failure> {
-    let mut used = Vec::new();
-    for history in histories {
-        if !reader.is_blank(history, working_dir(Some(dir.to_owned()))?.path()) {
-            used.push(history.clone());
+    mut history: History,
+    time: WallTime,
+    target: &Target,
+) -> Result<History, Failure> {
+    let mut polls = 0;
+    while history.catalog.ranges().iter().all(|range| history.end_time(range) < time)
+        && time <= wall_clock()
+        && wall_clock().since(time) < RECENT
+    {
+        if polls == 1 {
+            eprintln!(
+                "note: waiting up to {} s for the backup to cover that time",
+                RECENT.as_secs()
+            );
         }
+        std::thread::sleep(POLL_INTERVAL * polls.min(2));
+        // The node's statement comes first, so that it names no segment that the listing lacks.
+        let reported = reported_watermark(&history.timeline, target);
+        history = reader.histories(vec![history.timeline])?.remove(0);
+        history.watermarks.extend(reported);
+        polls += 1;
     }
-    let all = fates(reader, &used)?.into_iter().zip(used);
-    Ok(all.filter(|(fate, _)| *fate != Some(Fate::Continued)).map(|(_, it)| it).collect())
+    Ok(history)
+}
+
+/// How far a running node knows the backup to be complete. An idle cluster tells the store only now and then.
+fn reported_watermark(timeline: &Timeline, target: &Target) -> Option<Watermark> {
+    let status: StatusView = Client::find(target).ok()?.get("/status").ok()?;
+    let shard =
+        status.backup?.shards.into_iter().find(|it| it.timeline == timeline_id(timeline))?;
+    let time = read_time(&shard.current_until?).ok()?;
+    Some(Watermark { log: timeline.log, index: Index(shard.lsn), time })
 }

@@ -53,10 +53,7 @@ impl Backup {
 
     pub(super) fn ends(&self) -> BTreeMap<LogId, BackupEnd> {
         let ends = self.histories.iter().filter_map(|History { timeline, catalog, .. }| {
-            let range = catalog.ranges().pop()?;
-            let mut end = range.end;
-            // The file of a restore entry is not in the log.
-            end.index.0 -= u64::from(range.ends_with_restore);
+            let end = catalog.end()?;
             Some((timeline.log, BackupEnd { cluster: timeline.cluster.to_string(), end }))
         });
         ends.collect()

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use self::plan::{DatabasePlan, Plan, ShardPlan};
-use super::backups::restore::{clock_warning, time};
+use super::backups::restore::clock_warning;
 use super::backups::{StoreArgs, recipients, working_dir};
 use super::database_file::DatabaseFile;
 use super::{commit_change, db, import};
@@ -52,7 +52,7 @@ pub(crate) struct RestoreCluster {
     store: StoreArgs,
     /// Restore the databases that existed at this time, with exactly the transactions committed by
     /// then [default: everything in the backup]
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = quorate_io::backup::read_time, allow_hyphen_values = true)]
     at: Option<WallTime>,
     /// The cluster to restore: its group name, its id or a prefix of that [default: the only one at
     /// the location, or else the only one of this cluster's group]

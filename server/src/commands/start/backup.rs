@@ -12,6 +12,7 @@ use crate::exit::Failure;
 /// The longest time between segments. Reports and watermarks are sent at multiples of it.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 const AUDIT_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
+const REREAD_INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 const DURATION_MIN: Duration = Duration::from_millis(50);
 
 /// Flags for continuous backup.
@@ -49,6 +50,10 @@ pub(super) struct BackupArgs {
     #[arg(long, env = "QUORATE_BACKUP_AUDIT_INTERVAL", value_name = "DURATION",
         value_parser = duration)]
     backup_audit_interval: Option<Duration>,
+    /// How often audits download an object again that they have found intact [default: 14d]
+    #[arg(long, env = "QUORATE_BACKUP_REREAD_INTERVAL", value_name = "DURATION",
+        value_parser = duration)]
+    backup_reread_interval: Option<Duration>,
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
@@ -64,7 +69,10 @@ impl BackupArgs {
     pub(super) fn prepare(&self) -> Result<Option<(BackupSettings, BackupStore)>, Failure> {
         let Some(location) = &self.backup_to else {
             let tuning = self.backup_interval.or(self.backup_snapshot_interval);
-            let tuning = tuning.or(self.backup_retention).or(self.backup_audit_interval);
+            let tuning = tuning
+                .or(self.backup_retention)
+                .or(self.backup_audit_interval)
+                .or(self.backup_reread_interval);
             return match tuning.is_some() || !self.backup_recipient.is_empty() {
                 true => Err(Failure::usage("the other --backup flags require --backup-to")),
                 false => Ok(None),
@@ -76,6 +84,7 @@ impl BackupArgs {
             snapshot_interval: self.backup_snapshot_interval.unwrap_or(defaults.snapshot_interval),
             retention: self.backup_retention.unwrap_or(defaults.retention),
             audit_interval: self.backup_audit_interval.unwrap_or(defaults.audit_interval),
+            reread_interval: self.backup_reread_interval.unwrap_or(defaults.reread_interval),
             ..defaults
         };
         if settings.interval > INTERVAL_MAX {
@@ -83,6 +92,9 @@ impl BackupArgs {
         }
         if settings.audit_interval > AUDIT_INTERVAL_MAX {
             return Err(Failure::usage("--backup-audit-interval must be at most 1d"));
+        }
+        if settings.reread_interval > REREAD_INTERVAL_MAX {
+            return Err(Failure::usage("--backup-reread-interval must be at most 365d"));
         }
         let store = BackupStore::open(location);
         let store = store.map_err(|error| Failure::Usage(format!("--backup-to: {error}")))?;

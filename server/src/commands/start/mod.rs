@@ -221,7 +221,10 @@ async fn run_identities(
     shut_down_on_signals(&app, Arc::clone(file))?;
     let own_defaults = app.own_defaults.get_or_init(|| config.own_defaults.clone());
     tokio::spawn(own_defaults.clone().log_when_joined(app.handle.clone()));
-    tokio::spawn(app.clone().describe_process(config.backup_location.clone()));
+    if let Some(location) = &config.backup_location {
+        app.backup_location.get_or_init(|| location.clone());
+    }
+    tokio::spawn(app.clone().describe_process());
     tokio::spawn(leave_when_drained(app.clone()));
     let mut servers = JoinSet::new();
     let on_loopback = |addr: Option<SocketAddr>| addr.filter(|addr| addr.ip().is_loopback());

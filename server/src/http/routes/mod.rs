@@ -27,6 +27,7 @@ pub(crate) mod snapshot;
 pub(crate) mod sql;
 pub(crate) mod status;
 pub(crate) mod stop;
+pub(crate) mod timelines;
 mod upload;
 pub(crate) mod usage;
 pub(crate) mod users;

@@ -4,9 +4,9 @@ use quorate_tests::Process;
 
 use super::*;
 
-/// A node that audits every 300 ms.
+/// A node that reads its whole backup every 300 ms.
 fn node(store: &Store, name: &str) -> Node {
-    store.node(name).with(["--backup-audit-interval", "300ms"])
+    store.node(name).with(["--backup-audit-interval", "300ms", "--backup-reread-interval", "300ms"])
 }
 
 fn cluster(store: &Store) -> Vec<Node> {
@@ -117,10 +117,7 @@ fn store_that_hangs_shows_in_status_and_in_the_log() {
     let listener = lab.inside(1, || std::net::TcpListener::bind("127.0.0.1:8333"));
     let _listener = listener.expect("a free port");
     let store = Store { lab: &lab, url: "s3://backups/prefix".to_owned() };
-    let mut node = store.node("n1");
-    // Like a directory, the store then has no time limit of its own.
-    node.launcher.push("AWS_TIMEOUT=1h".to_owned());
-    let nodes = with_database_on(&lab, vec![node]);
+    let nodes = with_database_on(&lab, vec![store.node("n1")]);
     eventually("the backup fails", Duration::from_secs(90), || {
         nodes[0].run(&["status"]).check(0, &["BACKUP FAILING", "has not answered"])
     });

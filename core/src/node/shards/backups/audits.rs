@@ -64,7 +64,9 @@ impl Backups {
             due.sort_unstable();
             for (_, log) in due.into_iter().take(running_max.saturating_sub(running)) {
                 let Some(archiver) = self.archivers.get_mut(&log) else { continue };
-                let Some((audit, peer)) = archiver.begin_audit(cx.now, lane, &peers) else {
+                let Some((audit, peer)) =
+                    archiver.begin_audit(cx.now, lane, (&peers, cx.identity.cluster_version))
+                else {
                     continue;
                 };
                 self.audits.last_id += 1;

@@ -1,0 +1,178 @@
+//! `quorate backups transactions`: finds a transaction in the continuous backup.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use quorate_core::WallTime;
+use quorate_io::backup::{Committed, History, format_time, read_time};
+use quorate_io::sqlite::{RowCounts, Summary};
+use serde::Serialize;
+
+use super::timeline::{Point, find_history};
+use super::{StoreArgs, working_dir};
+use crate::cli::Target;
+use crate::exit::Failure;
+use crate::output::{print, print_json};
+
+/// The length of the period without `--since`.
+const PERIOD: Duration = Duration::from_secs(3600);
+
+/// Arguments of `quorate backups transactions`.
+#[derive(Args, Debug)]
+pub(crate) struct Transactions {
+    /// DB or DB/SHARD [default shard: main]
+    database: String,
+    /// The start of the period, such as '2 hours ago' or '2026-03-01 13:00' [default: an hour before its end]
+    #[arg(long, value_name = "TIME", value_parser = read_time, allow_hyphen_values = true)]
+    since: Option<WallTime>,
+    /// The end of the period [default: the last write in the backup]
+    #[arg(long, value_name = "TIME", value_parser = read_time, allow_hyphen_values = true)]
+    until: Option<WallTime>,
+    /// List only transactions that have changed this table. May be repeated
+    #[arg(long, value_name = "NAME")]
+    table: Vec<String>,
+    /// List only transactions that have changed at least this many rows of those tables, or have dropped one
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    min_rows: u64,
+    /// The timeline to use, or a prefix of it, if `quorate backups list` shows several
+    #[arg(long, value_name = "ID")]
+    timeline: Option<String>,
+    #[command(flatten)]
+    store: StoreArgs,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// A transaction in the JSON output.
+#[derive(Serialize)]
+struct TransactionView<'a> {
+    id: String,
+    lsn: u64,
+    time: String,
+    /// `None` for an admin token, and for a whole entry.
+    user: Option<&'a str>,
+    /// Whether this is a log entry without labels, which may hold several transactions.
+    whole_entry: bool,
+    tables: &'a std::collections::BTreeMap<String, RowCounts>,
+    /// The changes that have no rows, such as `DROP TABLE orders`.
+    other: Vec<String>,
+}
+
+impl Transactions {
+    fn selects(&self, summary: &Summary) -> bool {
+        let is_chosen = |name: &str| {
+            self.table.is_empty() || self.table.iter().any(|it| it.eq_ignore_ascii_case(name))
+        };
+        let chosen = summary.tables.iter().filter(|(name, _)| is_chosen(name));
+        let rows: u64 = chosen.map(|(_, it)| it.inserted + it.updated + it.deleted).sum();
+        // The log does not say how many rows these have removed.
+        let is_unbounded = |action: &str| self.min_rows == 0 || action == "DROP TABLE";
+        rows >= self.min_rows.max(1)
+            || summary.is_restore
+            || summary.schema.iter().any(|(action, name)| is_chosen(name) && is_unbounded(action))
+    }
+}
+
+pub(super) fn run(args: &Transactions) -> Result<(), Failure> {
+    let (reader, dir) = (args.store.open(&args.target)?, working_dir(None)?);
+    let point = args.until.or(args.since).map_or(Point::End, Point::Time);
+    let history =
+        find_history(&reader, (&args.database, args.timeline.as_deref()), point, dir.path())?;
+    let until =
+        args.until.unwrap_or_else(|| last_write(&history).max(args.since.unwrap_or_default()));
+    let hour_before = WallTime(until.0.saturating_sub(PERIOD.as_secs() * 1_000_000));
+    let since = args.since.unwrap_or(hour_before);
+    if since > until {
+        return Err(Failure::usage("--since must not be later than --until"));
+    }
+    let listed =
+        reader.transactions(&history, &(since..=until), |summary| args.selects(summary))?;
+    let first = history.catalog.snapshots.first().map(|it| it.taken.time).filter(|it| *it > since);
+    if let Some(first) = first.filter(|first| args.since.is_some() || *first > until) {
+        eprintln!("warning: the backup begins at {}", format_time(first));
+    }
+    listed.gaps.iter().for_each(|gap| eprintln!("warning: {gap}"));
+    if args.json {
+        return print_json(&Vec::from_iter(listed.found.iter().map(view)));
+    }
+    if listed.found.is_empty() {
+        let (since, until) = (format_time(since), format_time(until));
+        return print(&format!(
+            "no matching transaction from {since} to {until}; --since looks further back\n"
+        ));
+    }
+    print(&format_table(&listed.found))
+}
+
+/// The time of the last write in a backup.
+fn last_write(history: &History) -> WallTime {
+    let segments = history.catalog.segments.iter();
+    let with_times = segments.clone().map(|it| it.committed).max().filter(|it| it.0 > 0);
+    with_times.or(segments.map(|it| it.sealed).max()).unwrap_or_else(quorate_io::backup::wall_clock)
+}
+
+fn view(Committed { place, time, user, summary }: &Committed) -> TransactionView<'_> {
+    let schema = summary
+        .schema
+        .iter()
+        .map(|(action, name)| format!("{action} {name}").trim_end().to_owned());
+    TransactionView {
+        id: place.to_string(),
+        lsn: place.index.0,
+        time: format_time(*time),
+        user: user.as_deref(),
+        whole_entry: place.number.is_none(),
+        tables: &summary.tables,
+        other: schema
+            .chain(summary.is_restore.then(|| "restore of the whole database".to_owned()))
+            .collect(),
+    }
+}
+
+/// The user of a transaction, as it is shown.
+pub(super) fn user_of(transaction: &Committed) -> String {
+    match (&transaction.user, transaction.place.number) {
+        (Some(name), _) => one_line(name),
+        (None, Some(_)) => "(admin token)".to_owned(),
+        (None, None) => "(unknown)".to_owned(),
+    }
+}
+
+/// Escapes the control characters of a name.
+pub(super) fn one_line(name: &str) -> String {
+    match name.contains(char::is_control) {
+        true => name.escape_debug().to_string(),
+        false => name.to_owned(),
+    }
+}
+
+/// One line for each table of each transaction. A period can have millions, so they are not laid out together.
+fn format_table(found: &[Committed]) -> String {
+    let id_width = found.last().map_or(0, |it| it.place.index.0.to_string().len()) + 3;
+    let user_width = found.iter().map(|it| user_of(it).chars().count()).max().unwrap_or(0).max(4);
+    let mut text = String::new();
+    let mut line = |[id, time, user]: [&str; 3],
+                    [inserted, updated, deleted]: [&dyn std::fmt::Display; 3],
+                    table: &str| {
+        let _ = writeln!(
+            text,
+            "{id:id_width$}  {time:27}  {user:user_width$}  {inserted:>8}  {updated:>8}  {deleted:>8}  {table}"
+        );
+    };
+    line(["ID", "TIME", "USER"], [&"INSERTED", &"UPDATED", &"DELETED"], "TABLE");
+    for transaction in found {
+        let (TransactionView { id, time, tables, other, .. }, user) =
+            (view(transaction), user_of(transaction));
+        for (table, RowCounts { inserted, updated, deleted }) in tables {
+            line([&id, &time, &user], [inserted, updated, deleted], &one_line(table));
+        }
+        for change in other {
+            line([&id, &time, &user], [&"-"; 3], &format!("({})", one_line(&change)));
+        }
+    }
+    text
+}
