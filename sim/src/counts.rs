@@ -36,6 +36,8 @@ counts! {
     BackupsOfOthersReported = "backups-of-others-reported",
     /// The backup of a dropped shard was deleted.
     BackupTimelinesDeleted = "backup-timelines-deleted",
+    /// A recovery continued a shard from the continuous backup.
+    RecoveriesFromBackup = "recoveries-from-backup",
     /// A segment was stored in the continuous backup.
     BackupSegments = "backup-segments",
     /// A request to the backup store failed.

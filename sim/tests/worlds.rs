@@ -182,6 +182,7 @@ fn backup_survives_a_lossy_store_and_a_clock_that_jumps() {
         snapshot_interval: second * 2,
         retention: second * 6,
         audit_interval: second / 2,
+        reread_interval: second * 2,
         ..BackupSettings::default()
     };
     let (mut losses, mut restores) = (0, 0);
@@ -572,6 +573,25 @@ fn recovery_keeps_the_writes_that_only_one_of_two_survivors_has() {
         assert!(report.is_clean(), "{:?}", report.violation);
         assert_eq!((report.counts["recoveries"], report.counts["shard-recoveries"]), (1, 1));
     }
+}
+
+#[test]
+fn recovery_continues_from_the_backup_if_the_survivor_is_behind() {
+    let mut plan = Plan::fault_free(1, 3, 9_000).with_database();
+    plan.backup = Some(BackupPlan::reliable(BackupSettings::default()));
+    plan.script = vec![at(5_000, cut_off(2, 3, 4_000_000_000))];
+    plan.placement = Some(PlacementPlan {
+        has_faults: false,
+        zones: Vec::new(),
+        copies: [3; 4],
+        replace_after: std::time::Duration::from_secs(60),
+        recovers_shards: false,
+        lost: vec![0, 1],
+        large_disks: 0,
+    });
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+    assert_eq!((report.counts["recoveries"], report.counts["recoveries-from-backup"]), (1, 1));
 }
 
 fn cut_off(host: usize, hosts: usize, lasts: u64) -> Action {

@@ -41,6 +41,7 @@ mod poison;
 mod probes;
 mod process;
 mod recovery;
+mod recovery_backups;
 mod refusals;
 mod reports;
 mod restores;

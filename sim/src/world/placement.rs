@@ -105,6 +105,12 @@ impl World {
         else {
             return Ok(());
         };
+        if let Some(RecoveredContent::Upload(number)) = origin.recovered {
+            let at = self.recoveries.downloads.uploads[&number];
+            self.check_writes_kept((origin.cluster, origin.log), at)?;
+            self.counts.add(Count::RecoveriesFromBackup);
+            return self.checks.start_recovered_shard((cluster, log), (origin.log, at), base);
+        }
         let copy = self.hosts[host].live_generations.get(&origin.log).copied();
         let copy = copy.or(directory.durable.logs.get(&origin.log).and_then(|it| it.live_copy()));
         let at =

@@ -6,10 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{Configuration, CopyStatus};
 use quorate_core::raft::Snapshot;
-use quorate_core::recovery::{RecoveryPlan, RecoveryRequest, ShardPlan, Source, enter_successor};
+use quorate_core::recovery::{
+    BackupEnd, RecoveryPlan, RecoveryRequest, ShardPlan, Source, enter_successor,
+};
 use quorate_core::sql::Position;
 use quorate_core::{ClusterId, Command, CommandReply, Index, LogId, StorageOp, Window};
 
+use super::recovery_backups::Downloads;
 use super::{SimEvent, World};
 use crate::checks::Ledger;
 use crate::counts::Count;
@@ -39,6 +42,9 @@ pub(super) struct Recoveries {
     lost: Vec<usize>,
     /// The database and shard names of the shards that have been recovered.
     shards: BTreeSet<(String, String)>,
+    /// The ends of the backups with which the last plan was asked for.
+    backups: BTreeMap<LogId, BackupEnd>,
+    pub(super) downloads: Downloads,
 }
 
 impl World {
@@ -89,6 +95,8 @@ impl World {
                 [] => Ok(()),
                 hosts => {
                     let host = self.rng.fault.pick(hosts);
+                    self.upload_backups(host)?;
+                    self.recoveries.backups = self.backup_ends(host);
                     self.ask_for_recovery(host, RecoveryRequest::default())
                 }
             },
@@ -96,8 +104,9 @@ impl World {
     }
 
     fn ask_for_recovery(&mut self, host: usize, request: RecoveryRequest) -> CheckResult {
-        let mut request =
-            RecoveryRequest { may_replace_cluster: self.recoveries.recovers_all, ..request };
+        let (may_replace_cluster, backups) =
+            (self.recoveries.recovers_all, self.recoveries.backups.clone());
+        let mut request = RecoveryRequest { may_replace_cluster, backups, ..request };
         if !self.recoveries.recovers_all {
             request.shards = self.failed_recoveries(host).collect();
             if request.shards.is_empty() {
@@ -135,7 +144,12 @@ impl World {
     /// Whether the plan would achieve something, and the operator can truthfully confirm it.
     fn is_approvable(&self, host: usize, plan: &RecoveryPlan) -> bool {
         let is_useful = |it: &ShardPlan| {
-            it.source != Source::Nothing
+            // A shard that awaits its file needs an upload instead of another recovery.
+            let shard =
+                self.config_at(host).and_then(|config| config.shard(&it.database, &it.shard));
+            let awaits_file = shard.is_some_and(|it| it.shard.awaits_content());
+            matches!(it.source, Source::Copy(_))
+                || matches!(it.source, Source::Backup(_)) && !awaits_file
                 || !self.recoveries.shards.contains(&(it.database.clone(), it.shard.clone()))
         };
         let is_present = |(other, _): &(usize, &Directory)| {
@@ -151,6 +165,10 @@ impl World {
     }
 
     fn approve(&mut self, host: usize, plan: &RecoveryPlan) -> CheckResult {
+        if !self.download_backups(plan)? {
+            self.recoveries.asked = None;
+            return Ok(());
+        }
         for shard in &plan.shards {
             let key = (ClusterId::parse(&shard.cluster).expect("a cluster id"), shard.log);
             let mut owed = Position::default();
