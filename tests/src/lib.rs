@@ -37,6 +37,7 @@ mod process;
 mod proxy;
 mod pty;
 mod resource_usage;
+mod s3_relay;
 mod seaweedfs;
 #[cfg(test)]
 mod structure;
@@ -57,6 +58,7 @@ pub use process::{Piped, Process};
 pub use proxy::{Proxy, exchange};
 pub use pty::Pty;
 pub use resource_usage::{ResourceUsage, peak_resident_kb, resident_kb, system_busy_us};
+pub use s3_relay::{S3Fault, S3Relay, S3Request};
 pub use seaweedfs::{S3_SECRET, S3_VARIABLES, start_seaweedfs};
 pub use view::{Server, View};
 pub use wait::{Progress, Running, StopOnDrop, eventually, holds_for, measure, under_load};

@@ -4,6 +4,8 @@ mod audit;
 mod clocks;
 mod cluster;
 mod keys;
+mod real_stores;
+mod undo;
 
 use std::collections::BTreeSet;
 use std::fs;

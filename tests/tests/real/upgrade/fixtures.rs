@@ -207,6 +207,28 @@ fn backups_of_every_release_rebuild_a_cluster() {
 }
 
 #[test]
+fn backups_of_every_release_are_listed_and_restored_before_a_transaction() {
+    for version in ClusterVersion::of_releases() {
+        let (lab, _) = unpack(version);
+        let [store, file] = ["plain", "before.sqlite"].map(|it| lab.path_string(it));
+        let run = |line: &str| {
+            let args = Vec::from_iter(line.split(' ').chain(["--from", &store]));
+            lab.run_with(1, &args, &[], "").assert(0, &[])
+        };
+        let listed = run("backups transactions demo --since 2020-01-01 --table large --json");
+        let listed: Value = serde_json::from_str(&listed).expect("JSON");
+        let deletion = &listed[1];
+        assert_eq!(deletion["tables"]["large"]["deleted"], 49, "{listed}");
+        assert_eq!(deletion["whole_entry"], version < ClusterVersion::SAFE_DEFAULTS);
+        let id = deletion["id"].as_str().expect("an ID");
+        run(&format!("restore demo --before {id} --output {file}"));
+        let restored = rusqlite::Connection::open(&file).expect("a database");
+        let rows = restored.query_row("SELECT count(*) FROM large", [], |row| row.get(0));
+        assert_eq!(rows, Ok(50));
+    }
+}
+
+#[test]
 fn directory_of_an_unsupported_version_is_refused_and_not_changed() {
     let (lab, _) = unpack(ClusterVersion::NEWEST);
     let mut node = lab.node(1);
