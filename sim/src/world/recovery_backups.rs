@@ -55,10 +55,10 @@ impl World {
 
     /// Uploads the file of each shard that awaits one through `host`, as `POST /db/DB/restore` does.
     pub(super) fn upload_backups(&mut self, host: usize) -> CheckResult {
-        let (Some(node), Some(dir)) = (self.node(host), self.hosts[host].dir) else {
+        let (Some(config), Some(dir)) = (self.config_at(host), self.hosts[host].dir) else {
             return Ok(());
         };
-        let (node, Some(config)) = (node.id(), self.config_at(host)) else { return Ok(()) };
+        let node = self.disks.get(dir).node;
         let away = config.servers.iter().filter(|(_, it)| it.status == ServerStatus::Away);
         let absent: BTreeSet<_> = away.map(|(node, _)| *node).collect();
         let awaited = config.shards().filter(|it| it.shard.awaits_content());
