@@ -92,6 +92,7 @@ fn typed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
 fn normalize_integers(value: &mut Value) {
     match value {
         Value::Object(fields) => fields.values_mut().for_each(normalize_integers),
+        Value::Array(items) => items.iter_mut().for_each(normalize_integers),
         Value::Number(number) if number.is_f64() => {
             let whole = number.as_f64().and_then(|real| real.to_string().parse::<i128>().ok());
             if let Some(whole) = whole.and_then(serde_json::Number::from_i128) {
