@@ -14,7 +14,11 @@ const EXPECTED: &str = "expected a time such as 2026-03-01T12:00:05Z, '2026-03-0
 /// # Errors
 /// The text has no known form, or a change of the clocks has skipped or repeated that time.
 pub fn read_time(text: &str) -> Result<WallTime, String> {
-    let micros = resolve(text.trim(), &ZonedDateTime::now())?.as_microsecond();
+    let now = ZonedDateTime::now();
+    // A machine that names no zone at all, as many containers do, is on UTC.
+    let is_unnamed = now.time_zone().is_unknown() && std::env::var_os("TZ").is_none();
+    let now = if is_unnamed { now.with_time_zone(TimeZone::UTC) } else { now };
+    let micros = resolve(text.trim(), &now)?.as_microsecond();
     u64::try_from(micros).map(WallTime).map_err(|_| EXPECTED.to_owned())
 }
 
@@ -27,6 +31,11 @@ fn resolve(text: &str, now: &ZonedDateTime) -> Result<Timestamp, String> {
         None => (text, now.time_zone().clone()),
     };
     let civil = civil(text, &now.with_time_zone(zone.clone())).ok_or(EXPECTED)?;
+    if zone.is_unknown() {
+        return Err(
+            "TZ names no known time zone; correct it, or add an offset, such as +01:00".to_owned()
+        );
+    }
     zone.to_ambiguous_timestamp(civil).unambiguous().map_err(|_| {
         format!(
             "a change of the clocks has skipped or repeated {civil}; add an offset, such as +01:00"
@@ -124,5 +133,8 @@ mod tests {
         for text in ["2026-03-29 02:30", "2026-10-25 02:30"] {
             assert!(read(text).unwrap_err().contains("add an offset"));
         }
+        let lost = Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::unknown());
+        assert!(resolve("2026-03-01 13:00", &lost).unwrap_err().starts_with("TZ names no"));
+        assert!(resolve("2026-03-01 13:00 UTC", &lost).is_ok());
     }
 }
