@@ -502,7 +502,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::BackupRequestFailing { error } => (
             format!("a kind of request that {subject} needs from the backup store fails: {error}"),
-            "Allow it to list, read, write and delete objects, and to abort multipart uploads. The \
+            "Check that the bucket or directory exists. Allow the server to list, read, write and delete \
+             objects, and to abort multipart uploads. The \
              backup keeps growing while deletes fail. The server tries again within an hour, and when \
              it restarts"
                 .to_owned(),

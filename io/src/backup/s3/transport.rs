@@ -79,6 +79,11 @@ impl Transport {
 
     /// Every request of a backup can be repeated, so the library may retry whatever has happened to it.
     fn failure(&self, reason: String) -> HttpError {
+        // Waiting does not help with this one.
+        if reason.contains("UnknownIssuer") {
+            let reason = format!("{reason}; name the certificate's authority in AWS_CA_BUNDLE");
+            return HttpError::new_boxed(HttpErrorKind::Unknown, reason.into());
+        }
         self.report(StoreEvent::Trouble(reason.clone()));
         HttpError::new_boxed(HttpErrorKind::Request, reason.into())
     }

@@ -144,7 +144,7 @@ fn location_at(target: &Target) -> Result<String, Failure> {
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         match error {
-            BackupError::Location(_) => Self::Usage(format!("--from: {error}")),
+            BackupError::Location(_) => Self::usage(error),
             _ => Self::refused(error),
         }
     }

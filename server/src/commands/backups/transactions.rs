@@ -92,7 +92,9 @@ pub(super) fn run(args: &Transactions) -> Result<(), Failure> {
     let listed =
         reader.transactions(&history, &(since..=until), |summary| args.selects(summary))?;
     let first = history.catalog.snapshots.first().map(|it| it.taken.time).filter(|it| *it > since);
-    if let Some(first) = first.filter(|first| args.since.is_some() || *first > until) {
+    if let Some(first) = first
+        && (args.since.is_some() || listed.found.is_empty())
+    {
         eprintln!("warning: the backup begins at {}", format_time(first));
     }
     listed.gaps.iter().for_each(|gap| eprintln!("warning: {gap}"));
@@ -101,9 +103,9 @@ pub(super) fn run(args: &Transactions) -> Result<(), Failure> {
     }
     if listed.found.is_empty() {
         let (since, until) = (format_time(since), format_time(until));
-        return print(&format!(
-            "no matching transaction from {since} to {until}; --since looks further back\n"
-        ));
+        let has_more = args.since.is_none() && first.is_none();
+        let hint = if has_more { "; --since looks further back" } else { "" };
+        return print(&format!("no matching transaction from {since} to {until}{hint}\n"));
     }
     print(&format_table(&listed.found))
 }
