@@ -11,7 +11,7 @@ use quorate_core::sql::Position;
 use quorate_core::{Index, WallTime};
 
 use super::{BackupError, BackupReader, History, format_time};
-use crate::sqlite::{Summarizer, Summary, Undo};
+use crate::sqlite::{Removal, Summarizer, Summary, Undo};
 
 /// A transaction in a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -112,8 +112,8 @@ impl BackupReader {
         Ok(all)
     }
 
-    /// Prepares to undo the transaction at `place` in `tables`, or in all if that is empty. Works in the private
-    /// directory `dir`, which needs room for two copies of the database.
+    /// Prepares to undo the transaction at `place` in `tables`, or in all if that is empty. Its inserted rows stay
+    /// unless it `removes_inserted`. Works in the private directory `dir`, which needs room for two copies of the database.
     ///
     /// # Errors
     /// There is no such transaction, the state before it cannot be restored, or it cannot be undone exactly.
@@ -121,7 +121,7 @@ impl BackupReader {
         &self,
         history: &History,
         place: LogPlace,
-        tables: &[String],
+        (tables, removes_inserted): (&[String], bool),
         dir: &Path,
     ) -> Result<(Committed, Undo), BackupError> {
         let (step, effects) = self.effects_of(history, place.index)?;
@@ -135,11 +135,20 @@ impl BackupReader {
         let part = place.part_of(&step.authors, effects.len()).filter(|part| !part.is_empty());
         let part = part.ok_or_else(|| not_found(place.index))?;
         let (committed, _) = transactions.swap_remove(place.number.map_or(0, |it| it - 1));
+        let removal = match (committed.place.number, removes_inserted) {
+            (Some(_), true) => Removal::All,
+            (Some(_), false) => Removal::Displacing,
+            (None, false) => Removal::Nothing,
+            (None, true) => {
+                return Err(BackupError::Transaction(
+                    "its log entry has no labels, so the inserted rows may be those of other transactions".to_owned(),
+                ));
+            }
+        };
         let entry = LogPlace { number: None, ..place };
         let (file, _) = self.restore_for_upload(history, RestoreTarget::Before(entry), dir)?;
         let effect = Effect { at: step.at, effects: bytes::Bytes::from(effects).slice(..part.end) };
-        let undo =
-            Undo::plan(&file, (&effect, part.start), tables, committed.place.number.is_some());
+        let undo = Undo::plan(&file, (&effect, part.start), tables, removal);
         Ok((committed, undo.map_err(|error| BackupError::Transaction(error.to_string()))?))
     }
 

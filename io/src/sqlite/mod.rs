@@ -142,8 +142,8 @@ pub use local::LocalReader;
 pub use replicate::effects::EffectChange;
 pub(crate) use replicate::outline;
 pub use summary::SqlSummary;
-pub(crate) use undo::Summarizer;
-pub use undo::{Conflicts, RowCounts, Summary, TablePlan, Undo, UndoError};
+pub use undo::{Conflicts, Outcome as UndoOutcome, RowCounts, Summary, TablePlan, Undo, UndoError};
+pub(crate) use undo::{Removal, Summarizer};
 
 /// Opens a connection that bypasses the engine. The allocator is installed first, because that is
 /// impossible once SQLite is in use, and later tests in the process would fail.

@@ -16,7 +16,7 @@ use quorate_core::engine::Fault;
 use rusqlite::Connection;
 use thiserror::Error;
 
-pub use self::run::Conflicts;
+pub use self::run::{Conflicts, Outcome};
 pub(crate) use self::summary::Summarizer;
 pub use self::summary::{RowCounts, Summary};
 use self::table::{Key, Table};
@@ -45,6 +45,16 @@ impl From<DecodeError> for UndoError {
     }
 }
 
+/// Which of the rows that a transaction has inserted are deleted with its undo.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Removal {
+    /// None, because they may belong to another transaction of the entry.
+    Nothing,
+    /// Those that have taken the place of an old row, as through `REPLACE`.
+    Displacing,
+    All,
+}
+
 /// The work that undoes one transaction.
 pub struct Undo {
     /// The database just before the transaction, and just after it.
@@ -61,8 +71,8 @@ struct TableUndo {
     deleted: Vec<Key>,
     /// The key of each updated row before and after the transaction.
     updated: Vec<(Key, Key)>,
-    /// The new rows that have taken the place of one of those, as through `REPLACE`. They are deleted.
-    displacing: Vec<Key>,
+    /// The new rows that are deleted.
+    removed: Vec<Key>,
     /// The number of the other new rows, which stay.
     kept: usize,
 }
@@ -76,7 +86,7 @@ pub struct TablePlan {
     pub reinserted: usize,
     /// Updated rows that get their old values.
     pub reverted: usize,
-    /// Inserted rows that are deleted, because they have replaced one of those.
+    /// Inserted rows that are deleted.
     pub removed: usize,
     /// Inserted rows that stay.
     pub kept: usize,
@@ -90,7 +100,7 @@ impl Undo {
             table: it.table.name.clone(),
             reinserted: it.deleted.len(),
             reverted: it.updated.len(),
-            removed: it.displacing.len(),
+            removed: it.removed.len(),
             kept: it.kept,
         };
         self.tables.iter().map(plan).collect()

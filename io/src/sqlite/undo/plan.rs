@@ -11,7 +11,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 use super::lineage::Lineage;
 use super::summary::{is_internal, schema_changes};
 use super::table::{Key, Table, parameters};
-use super::{TableUndo, Undo, UndoError};
+use super::{Removal, TableUndo, Undo, UndoError};
 use crate::sqlite::SqliteEngine;
 use crate::sqlite::files::open::{ConnectionRole, connect, io_fault};
 use crate::sqlite::replicate::effects::{Segment, SegmentStream};
@@ -32,13 +32,12 @@ enum Content {
 
 impl Undo {
     /// Plans to undo the effects of `entry` from the offset `start` on, in the tables `only` or else in all. The
-    /// `file` has the state before the entry, and is changed. Unless the effects are known to be of one transaction
-    /// (`is_single`), none of the rows that they insert is deleted.
+    /// `file` has the state before the entry, and is changed.
     pub(crate) fn plan(
         file: &Path,
         (entry, start): (&Effect, usize),
         only: &[String],
-        is_single: bool,
+        removal: Removal,
     ) -> Result<Self, UndoError> {
         let later = file.with_extension("after");
         std::fs::copy(file, &later).map_err(|error| io_fault(&later, &error))?;
@@ -69,7 +68,7 @@ impl Undo {
                 },
             };
             if is_chosen(&table.name) {
-                let table = undo.plan_table(table, lineage, is_single)?;
+                let table = undo.plan_table(table, lineage, removal)?;
                 undo.tables.push(table);
             }
         }
@@ -81,13 +80,45 @@ impl Undo {
                 "the transaction has changed no table '{name}'"
             )));
         }
-        if undo.tables.iter().all(|it| it.deleted.is_empty() && it.updated.is_empty()) {
-            return Err(UndoError::Refused(
-                "the transaction has neither deleted nor overwritten a row".to_owned(),
-            ));
-        }
+        undo.check_kept_rows(removal, only.is_empty())?;
         undo.indexes = virtual_tables.into_iter().collect();
         Ok(undo)
+    }
+
+    /// Refuses an undo that would do nothing, or that `is_whole` and would keep rows without the work of their triggers.
+    fn check_kept_rows(&self, removal: Removal, is_whole: bool) -> Result<(), UndoError> {
+        let refuse = |problem: String| {
+            Err(UndoError::Refused(match removal {
+                Removal::Displacing => {
+                    format!("{problem}. With --remove-inserted, its inserted rows are deleted")
+                }
+                Removal::Nothing | Removal::All => problem,
+            }))
+        };
+        let is_idle = |it: &TableUndo| {
+            it.deleted.is_empty() && it.updated.is_empty() && it.removed.is_empty()
+        };
+        if self.tables.iter().all(is_idle) {
+            return refuse("the transaction has neither deleted nor overwritten a row".to_owned());
+        }
+        let mut triggers = self.before.prepare(
+            "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE",
+        )?;
+        for TableUndo { table, .. } in self.tables.iter().filter(|it| is_whole && it.kept > 0) {
+            for sql in triggers.query_map([&table.name], |row| row.get::<_, String>(0))? {
+                let (sql, events) = (sql?, ["insert", "update", "delete"]);
+                let event = (lexemes(&sql).iter())
+                    .find_map(|word| events.into_iter().find(|it| word.token.is(it)));
+                if event == Some("insert") {
+                    return refuse(format!(
+                        "the rows that it inserted into {} would stay, but the work of their triggers would be \
+                         undone. With --table, only the named tables are changed",
+                        table.name
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Follows the rows of each table through the effects from `start` on.
@@ -175,7 +206,7 @@ impl Undo {
         &self,
         table: Table,
         mut lineage: Lineage,
-        is_single: bool,
+        removal: Removal,
     ) -> Result<TableUndo, UndoError> {
         let deleted = std::mem::take(&mut lineage.deleted);
         let (updated, inserted) = lineage.written();
@@ -183,7 +214,7 @@ impl Undo {
             table,
             deleted: Vec::new(),
             updated: Vec::new(),
-            displacing: Vec::new(),
+            removed: Vec::new(),
             kept: 0,
         };
         let table = &undo.table;
@@ -204,17 +235,19 @@ impl Undo {
                 false => undo.deleted.push(key),
             }
         }
-        if is_single && !inserted.is_empty() {
+        if removal == Removal::All {
+            undo.removed = std::mem::take(&mut inserted).into_values().collect();
+        } else if removal == Removal::Displacing && !inserted.is_empty() {
             let restored = undo.deleted.iter().chain(undo.updated.iter().map(|(old, _)| old));
-            let same_keys = restored.filter_map(|key| match table.has_hidden_rowid {
+            let same_keys = restored.filter_map(|key| match table.has_spare_rowid {
                 true => None,
                 false => inserted.remove(&quorate_codec::encode(key)),
             });
-            undo.displacing = same_keys.collect();
+            undo.removed = same_keys.collect();
             if table.has_unique_index {
                 let colliding = self.colliding(&undo, inserted.values())?;
                 colliding.iter().for_each(|key| _ = inserted.remove(&quorate_codec::encode(key)));
-                undo.displacing.extend(colliding);
+                undo.removed.extend(colliding);
             }
         }
         Ok(TableUndo { kept: inserted.len(), ..undo })
@@ -230,7 +263,7 @@ impl Undo {
         let restored = undo.deleted.iter().chain(undo.updated.iter().map(|(old, _)| old));
         for (unused_rowid, key) in (i64::MIN..).zip(restored) {
             let Some(mut row) = table.read(&self.before, key)? else { continue };
-            if table.has_hidden_rowid {
+            if table.has_spare_rowid {
                 row[0] = Value::Integer(unused_rowid);
             }
             execute(&trial, &table.replace(row))?;

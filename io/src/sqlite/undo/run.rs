@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::sql::{Rows, Statement, Value};
-use rusqlite::Connection;
+use rusqlite::{Connection, OptionalExtension as _};
 
-use super::table::{COLUMNS, Key, Row, Table, owned, parameters};
+use super::table::{Key, Row, Table, owned, parameters};
 use super::{TableUndo, Undo, UndoError};
 use crate::sqlite::replicate::tables::quoted;
 
@@ -22,47 +22,50 @@ const ORPHANS: &str = "SELECT c.\"table\", c.parent, count(*)
            OR k.\"table\" COLLATE NOCASE IN (SELECT value FROM json_each(?2)))
     GROUP BY 1, 2";
 
+const DEFINITION: &str = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1";
+/// Raises the `AUTOINCREMENT` counter of the table `?1` to `?2`.
+const RAISE_COUNTER: [&str; 2] = [
+    "INSERT INTO sqlite_sequence SELECT ?1, ?2 WHERE ?1 NOT IN (SELECT name FROM sqlite_sequence)",
+    "UPDATE sqlite_sequence SET seq = ?2 WHERE name = ?1 AND seq < ?2",
+];
+
 const CHANGED: &str = "has been changed or deleted since";
 const REUSED: &str = "has a key or a unique value that another row now uses";
 
 /// The reasons why the transaction must be rolled back, each as a subject and the rest of its sentence.
 pub type Conflicts = Vec<(String, &'static str)>;
 
-/// Collects statements into requests. Each must change one row.
-struct Writes<'a, Execute> {
-    execute: &'a mut Execute,
-    statements: Vec<Statement>,
-    /// For each of those, the conflict if it changes none.
-    subjects: Conflicts,
-    bytes: usize,
-    conflicts: Conflicts,
+/// The result of [`Undo::run`].
+#[derive(Default, Debug)]
+pub struct Outcome {
+    /// If there are any, the transaction must be rolled back.
+    pub conflicts: Conflicts,
+    /// For each table, the number of rows that have their old primary key but another rowid, because theirs is in use.
+    pub renumbered: BTreeMap<String, usize>,
 }
 
-impl<E, Execute: FnMut(Vec<Statement>) -> Result<Vec<Rows>, E>> Writes<'_, Execute> {
-    fn add(
-        &mut self,
-        subject: String,
-        problem: &'static str,
-        statement: Statement,
-    ) -> Result<(), E> {
-        self.bytes += statement.sql.len() + statement.args.iter().map(Value::bytes).sum::<usize>();
-        self.statements.push(statement);
-        self.subjects.push((subject, problem));
-        let is_full =
-            self.bytes >= REQUEST_BYTES || self.statements.len() >= REQUEST_STATEMENTS_MAX;
-        if is_full { self.flush() } else { Ok(()) }
-    }
-
-    fn flush(&mut self) -> Result<(), E> {
-        if !self.statements.is_empty() {
-            let results = (self.execute)(std::mem::take(&mut self.statements))?;
-            let failed =
-                self.subjects.drain(..).zip(results).filter(|(_, rows)| rows.affected != 1);
-            self.conflicts.extend(failed.map(|(subject, _)| subject));
+/// Runs a statement for each of `items`, many in a request. Returns the items for which it has changed no row.
+fn write_each<T, E: From<UndoError>>(
+    execute: &mut impl FnMut(Vec<Statement>) -> Result<Vec<Rows>, E>,
+    items: impl IntoIterator<Item = T>,
+    mut statement_for: impl FnMut(&T) -> Result<Statement, UndoError>,
+) -> Result<Vec<T>, E> {
+    let (mut items, mut failed) = (items.into_iter().peekable(), Vec::new());
+    while items.peek().is_some() {
+        let (mut sent, mut statements, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < REQUEST_BYTES
+            && sent.len() < REQUEST_STATEMENTS_MAX
+            && let Some(item) = items.next()
+        {
+            let statement = statement_for(&item)?;
+            bytes += statement.sql.len() + statement.args.iter().map(Value::bytes).sum::<usize>();
+            statements.push(statement);
+            sent.push(item);
         }
-        self.bytes = 0;
-        Ok(())
+        let results = sent.into_iter().zip(execute(statements)?);
+        failed.extend(results.filter(|(_, rows)| rows.affected != 1).map(|(item, _)| item));
     }
+    Ok(failed)
 }
 
 impl Undo {
@@ -75,26 +78,26 @@ impl Undo {
         &self,
         checks_foreign_keys: bool,
         mut execute: impl FnMut(Vec<Statement>) -> Result<Vec<Rows>, E>,
-    ) -> Result<Conflicts, E> {
-        let mut conflicts = Conflicts::new();
-        for undo in &self.tables {
-            conflicts.extend(
-                self.check_table(undo, &mut execute)?
-                    .map(|it| (format!("table {}", undo.table.name), it)),
-            );
+    ) -> Result<Outcome, E> {
+        let mut outcome = Outcome::default();
+        for TableUndo { table, .. } in &self.tables {
+            let query = Statement::with(DEFINITION, [Value::Text(table.name.clone())]);
+            let then = value(&self.after, &query)?;
+            if execute(vec![query])?.into_iter().flat_map(|it| it.rows).flatten().next() != then {
+                let subject = format!("table {}", table.name);
+                outcome.conflicts.push((subject, "has been altered or dropped since"));
+            }
         }
-        if !conflicts.is_empty() {
-            return Ok(conflicts);
+        if !outcome.conflicts.is_empty() {
+            return Ok(outcome);
         }
         let before =
             if checks_foreign_keys { self.orphans(&mut execute)? } else { BTreeMap::new() };
-        let (statements, subjects) = Default::default();
-        let mut writes =
-            Writes { execute: &mut execute, statements, subjects, bytes: 0, conflicts };
-        self.tables.iter().try_for_each(|undo| self.write_table(undo, &mut writes))?;
-        writes.flush()?;
+        for undo in &self.tables {
+            self.write_table(undo, &mut execute, &mut outcome)?;
+        }
         // A row that could not be deleted is in the way of its own return too.
-        let (mut conflicts, mut named) = (writes.conflicts, BTreeSet::new());
+        let (conflicts, mut named) = (&mut outcome.conflicts, BTreeSet::new());
         conflicts.retain(|(subject, _)| named.insert(subject.clone()));
         if conflicts.is_empty() && checks_foreign_keys {
             for (tables, count) in self.orphans(&mut execute)? {
@@ -104,66 +107,70 @@ impl Undo {
                 conflicts.extend((new > 0).then_some((subject, "would have no parent")));
             }
         }
-        for index in self.indexes.iter().map(|it| quoted(it)) {
-            if conflicts.is_empty() {
-                execute(vec![Statement::new(format!(
-                    "INSERT INTO {index} ({index}) VALUES ('rebuild')"
-                ))])?;
+        if conflicts.is_empty() {
+            for statement in self.last_statements()? {
+                execute(vec![statement])?;
             }
         }
-        Ok(conflicts)
+        Ok(outcome)
     }
 
-    /// Why nothing can be written to a table.
-    fn check_table<E: From<UndoError>>(
-        &self,
-        TableUndo { table, deleted, .. }: &TableUndo,
-        execute: &mut impl FnMut(Vec<Statement>) -> Result<Vec<Rows>, E>,
-    ) -> Result<Option<&'static str>, E> {
-        let mut differs = |query: Statement| {
-            let then = self
-                .after
-                .query_row(&query.sql, parameters(&query.args), |row| row.get_ref(0).map(owned));
-            let then = then.map_err(UndoError::from)?;
-            let now = execute(vec![query])?.into_iter().flat_map(|it| it.rows).flatten().next();
-            Ok::<_, E>(now != Some(then))
-        };
-        if differs(Statement::with(COLUMNS, [Value::Text(table.name.clone())]))? {
-            return Ok(Some("has been altered or dropped since"));
+    /// Rebuilds the full-text indexes, and raises the `AUTOINCREMENT` counters that the transaction has lowered.
+    fn last_statements(&self) -> Result<Vec<Statement>, UndoError> {
+        let rebuild = |it| Statement::new(format!("INSERT INTO {it} ({it}) VALUES ('rebuild')"));
+        let mut all = Vec::from_iter(self.indexes.iter().map(|it| rebuild(quoted(it))));
+        if !self.before.table_exists(None, "sqlite_sequence")? {
+            return Ok(all);
         }
-        // Without a key, a second run would insert every row again. Searching for one takes a scan of the table.
-        let mut is_back = table.has_hidden_rowid && !deleted.is_empty();
-        for key in [deleted.first(), deleted.last()].into_iter().flatten() {
-            is_back = is_back && differs(table.count_equal(&row(table, &self.before, key)?))?;
+        for name in self.tables.iter().map(|it| Value::Text(it.table.name.clone())) {
+            let query = "SELECT seq FROM sqlite_sequence WHERE name = ?1";
+            let query = Statement::with(query, [name.clone()]);
+            if let Some(old) = value(&self.before, &query)?
+                && value(&self.after, &query)?.as_ref() != Some(&old)
+            {
+                all.extend(
+                    RAISE_COUNTER.map(|sql| Statement::with(sql, [name.clone(), old.clone()])),
+                );
+            }
         }
-        Ok(is_back.then_some("seems to have its rows back already"))
+        Ok(all)
     }
 
     fn write_table<E: From<UndoError>>(
         &self,
-        TableUndo { table, deleted, updated, displacing, .. }: &TableUndo,
-        writes: &mut Writes<'_, impl FnMut(Vec<Statement>) -> Result<Vec<Rows>, E>>,
+        TableUndo { table, deleted, updated, removed, .. }: &TableUndo,
+        execute: &mut impl FnMut(Vec<Statement>) -> Result<Vec<Rows>, E>,
+        outcome: &mut Outcome,
     ) -> Result<(), E> {
-        for key in displacing {
-            let new = row(table, &self.after, key)?;
-            writes.add(table.name_of(&new), CHANGED, table.delete(new))?;
-        }
-        // Rows that may have swapped unique values all leave before any of them returns.
+        let (old, new) = (|key| row(table, &self.before, key), |key| row(table, &self.after, key));
         let mut returning = Vec::from_iter(deleted);
-        for (old_key, new_key) in updated {
-            let (old, new) =
-                (row(table, &self.before, old_key)?, row(table, &self.after, new_key)?);
-            let (subject, may_collide) = (table.name_of(&new), table.may_collide(&old, &new));
-            returning.extend(may_collide.then_some(old_key));
-            writes.add(
-                subject,
-                CHANGED,
-                if may_collide { table.delete(new) } else { table.update(new, old) },
-            )?;
+        let written = removed.iter().map(|key| (None, key));
+        let written = written.chain(updated.iter().map(|(old, new)| (Some(old), new)));
+        let changed = write_each(execute, written, |&(old_key, new_key)| {
+            let (old_row, new_row) = (old_key.map(old).transpose()?, new(new_key)?);
+            // Rows that may have swapped unique values all leave before any of them returns.
+            Ok(match old_row.filter(|it| !table.may_collide(it, &new_row)) {
+                Some(old_row) => table.update(new_row, old_row),
+                None => {
+                    returning.extend(old_key);
+                    table.delete(new_row)
+                }
+            })
+        })?;
+        for (_, key) in changed {
+            outcome.conflicts.push((table.name_of(&new(key)?), CHANGED));
         }
-        for key in returning {
-            let old = row(table, &self.before, key)?;
-            writes.add(table.name_of(&old), REUSED, table.insert(old))?;
+        let mut reused = write_each(execute, returning, |key| Ok(table.insert(old(key)?)))?;
+        // Only now, so that no row takes the rowid of another that returns.
+        if table.has_spare_rowid {
+            let count = reused.len();
+            reused = write_each(execute, reused, |key| Ok(table.insert_renumbered(old(key)?)))?;
+            if count > reused.len() {
+                outcome.renumbered.insert(table.name.clone(), count - reused.len());
+            }
+        }
+        for key in reused {
+            outcome.conflicts.push((table.name_of(&old(key)?), REUSED));
         }
         Ok(())
     }
@@ -178,7 +185,7 @@ impl Undo {
             Value::Text(serde_json::Value::from_iter(names).to_string())
         };
         let children = names(|it| !it.deleted.is_empty() || !it.updated.is_empty());
-        let parents = names(|it| !it.displacing.is_empty() || !it.updated.is_empty());
+        let parents = names(|it| !it.removed.is_empty() || !it.updated.is_empty());
         let rows = execute(vec![Statement::with(ORPHANS, [children, parents])])?
             .into_iter()
             .flat_map(|it| it.rows);
@@ -190,6 +197,12 @@ impl Undo {
         };
         Ok(rows.filter_map(counted).collect())
     }
+}
+
+/// The first value that `query` finds.
+fn value(conn: &Connection, query: &Statement) -> Result<Option<Value>, UndoError> {
+    let found = conn.query_row(&query.sql, parameters(&query.args), |it| it.get_ref(0).map(owned));
+    Ok(found.optional()?)
 }
 
 /// A row that the effects have shown to exist.

@@ -13,9 +13,6 @@ pub(super) type Key = Vec<Value>;
 /// The rowid if there is one, and the columns that are not generated.
 pub(super) type Row = Vec<Value>;
 
-/// Describes the columns of the table `?1`.
-pub(super) const COLUMNS: &str =
-    "SELECT json_group_array(json_array(name, type, pk, hidden)) FROM pragma_table_xinfo(?1)";
 /// Lists the columns of the unique indexes of the table `?1`. NULL stands for an expression or a condition.
 const UNIQUE_COLUMNS: &str = "SELECT CASE WHEN NOT i.partial THEN x.name END, i.origin = 'pk'
     FROM pragma_index_list(?1) AS i, pragma_index_info(i.name) AS x WHERE i.\"unique\"";
@@ -40,8 +37,8 @@ pub(super) fn parameters(values: &[Value]) -> impl rusqlite::Params {
 pub(super) struct Table {
     pub(super) name: String,
     is_virtual: bool,
-    /// Whether the rowid is none of its columns, so that a row may come back with another.
-    pub(super) has_hidden_rowid: bool,
+    /// Whether it has a rowid beside its primary key, so that a row may come back with another.
+    pub(super) has_spare_rowid: bool,
     pub(super) has_unique_index: bool,
     /// The quoted names of the values of a [`Row`].
     columns: Vec<String>,
@@ -89,8 +86,7 @@ impl Table {
                 info.row_condition(1)
             ),
             guard: conjunction(&[terms, equal(&columns)].concat()),
-            // Only a declared name is quoted.
-            has_hidden_rowid: !is_virtual && info.rowid.is_some_and(|it| !it.starts_with('"')),
+            has_spare_rowid: info.rowid.is_some() && !primary.is_empty(),
             has_unique_index: !unique.is_empty(),
             is_unique: (0..columns.len()).map(is_unique).collect(),
             shown: if primary.is_empty() { key.clone() } else { primary },
@@ -143,15 +139,20 @@ impl Table {
     pub(super) fn insert(&self, row: Row) -> Statement {
         let (table, columns) = (quoted(&self.name), self.columns.join(", "));
         let is_free = format!("NOT EXISTS (SELECT 1 FROM {table} WHERE {} = ?1)", self.columns[0]);
-        let mut values = Vec::from_iter((1..=row.len()).map(|number| format!("?{number}")));
-        if self.has_hidden_rowid {
-            values[0] = format!("CASE WHEN {is_free} THEN ?1 END");
-        }
+        let values = Vec::from_iter((1..=row.len()).map(|number| format!("?{number}")));
         let source = match (self.is_virtual, values.join(", ")) {
             (true, values) => format!("SELECT {values} WHERE {is_free}"),
             (false, values) => format!("VALUES ({values}) ON CONFLICT DO NOTHING"),
         };
         Statement::with(format!("INSERT OR ABORT INTO {table} ({columns}) {source}"), row)
+    }
+
+    /// Like [`Self::insert`], with a new rowid if the primary key tells `row` from all others.
+    pub(super) fn insert_renumbered(&self, mut row: Row) -> Statement {
+        if self.shown.iter().all(|at| row[*at] != Value::Null) {
+            row[0] = Value::Null;
+        }
+        self.insert(row)
     }
 
     /// Inserts `row` in place of all rows with which it collides.
@@ -163,15 +164,6 @@ impl Table {
                 vec!["?"; row.len()].join(", ")
             ),
             row,
-        )
-    }
-
-    /// Counts the rows that equal `row` in all but their hidden rowid.
-    pub(super) fn count_equal(&self, row: &Row) -> Statement {
-        let condition = conjunction(&equal(&self.columns[1..]));
-        Statement::with(
-            format!("SELECT count(*) FROM {} WHERE {condition}", quoted(&self.name)),
-            &row[1..],
         )
     }
 

@@ -32,11 +32,11 @@ fn commit(engine: &mut SqliteEngine, scripts: &[&str]) -> (Effect, Vec<u64>) {
 /// Undoes the last transaction of `entry` after `later` has run. Returns the result of `query`, or else the reasons for
 /// the refusal.
 fn undo(setup: &str, entry: &[&str], later: &str, query: &str) -> Result<String, String> {
-    undo_with(true, setup, entry, later, query)
+    undo_with(Removal::Displacing, setup, entry, later, query)
 }
 
 fn undo_with(
-    is_single: bool,
+    removal: Removal,
     setup: &str,
     entry: &[&str],
     later: &str,
@@ -52,7 +52,12 @@ fn undo_with(
     commit(&mut engine, &[later]);
     drop(engine);
     let start = ends.iter().nth_back(1).map_or(0, |end| usize::try_from(*end).unwrap());
-    let plan = Undo::plan(&restored, (&effect, if is_single { start } else { 0 }), &[], is_single);
+    let plan = Undo::plan(
+        &restored,
+        (&effect, if removal == Removal::Nothing { 0 } else { start }),
+        &[],
+        removal,
+    );
     let (plan, conn) =
         (plan.map_err(|it| it.to_string())?, connect(&live, ConnectionRole::Applier).unwrap());
     let run = |statement: Statement| {
@@ -67,7 +72,7 @@ fn undo_with(
             ..Rows::default()
         })
     };
-    let conflicts = plan.run(true, |all| all.into_iter().map(run).collect()).unwrap();
+    let conflicts = plan.run(true, |all| all.into_iter().map(run).collect()).unwrap().conflicts;
     match conflicts.is_empty() {
         true => Ok(conn
             .query_row(&format!("SELECT group_concat(it, ' ') FROM ({query})"), [], |row| {
@@ -128,7 +133,7 @@ fn row_that_shares_its_entry_with_the_mistake_returns_too() {
 fn entry_without_labels_loses_none_of_its_new_rows() {
     let entry = |insert| ["DELETE FROM t", insert];
     let undone = undo_with(
-        false,
+        Removal::Nothing,
         &with_rows(KEYS[1]),
         &entry("INSERT INTO t(k, v) VALUES (4, 'd')"),
         NOTHING,
@@ -136,7 +141,7 @@ fn entry_without_labels_loses_none_of_its_new_rows() {
     );
     assert_eq!(undone.as_deref(), Ok("1a 2b 3c 4d"));
     let refused = undo_with(
-        false,
+        Removal::Nothing,
         &with_rows(KEYS[0]),
         &entry("INSERT INTO t(v) VALUES ('d')"),
         NOTHING,
@@ -166,20 +171,52 @@ fn reused_keys_and_changed_rows_are_named() {
     assert!(
         undo(&setup, &["UPDATE t SET v = 'x'"], "UPDATE t SET v = 'X' WHERE k = 2", ROWS).is_err()
     );
-    let altered = undo(&setup, &["DELETE FROM t"], "ALTER TABLE t ADD w", ROWS);
-    assert_eq!(altered.unwrap_err(), "table t has been altered or dropped since");
+    let swap = "ALTER TABLE t RENAME TO old; CREATE TABLE u(k INTEGER PRIMARY KEY, v); ALTER TABLE u RENAME TO t";
+    for later in ["ALTER TABLE t ADD w", swap] {
+        let altered = undo(&setup, &["DELETE FROM t"], later, ROWS);
+        assert_eq!(altered.unwrap_err(), "table t has been altered or dropped since");
+    }
 }
 
 #[test]
-fn table_without_a_key_gets_its_rows_once() {
-    let setup = with_rows("(k, v)");
-    assert_eq!(
-        undo(&setup, &["DELETE FROM t"], "INSERT INTO t VALUES (9, 'z')", ROWS).as_deref(),
-        Ok("1a 2b 3c 9z")
+fn rowid_is_the_key_of_a_table_without_another() {
+    let (setup, mistake) = (with_rows("(k, v)"), ["DELETE FROM t WHERE k < 3"]);
+    let undone = undo(&setup, &mistake, "INSERT INTO t VALUES (1, 'a')", ROWS);
+    assert_eq!(undone.as_deref(), Ok("1a 1a 2b 3c"));
+    let reused = undo(&setup, &mistake, "INSERT INTO t(rowid, k, v) VALUES (2, 0, 0)", ROWS);
+    assert!(reused.unwrap_err().starts_with("t (rowid = 2) has a key"));
+}
+
+#[test]
+fn only_a_row_whose_hidden_rowid_is_in_use_gets_another() {
+    let (later, query) =
+        ("INSERT INTO t(k, v) VALUES (9, 'z')", "SELECT rowid || v AS it FROM t ORDER BY k");
+    let undone = undo(&with_rows(KEYS[1]), &["DELETE FROM t"], later, query);
+    assert_eq!(undone.as_deref(), Ok("4a 2b 3c 1z"));
+}
+
+#[test]
+fn inserted_row_never_stays_without_the_work_of_its_trigger() {
+    let setup = with_rows(KEYS[0])
+        + "; CREATE TABLE total(n); INSERT INTO total VALUES (3);
+           CREATE TRIGGER added AFTER INSERT ON t BEGIN UPDATE total SET n = n + 1; END";
+    let (entry, counts) = (
+        ["INSERT INTO t VALUES (4, 'd')"],
+        "SELECT count(*) || (SELECT n FROM total) AS it FROM t",
     );
-    let again =
-        undo(&setup, &["DELETE FROM t"], "INSERT INTO t VALUES (1, 'a'), (2, 'b'), (3, 'c')", ROWS);
-    assert_eq!(again.unwrap_err(), "table t seems to have its rows back already");
+    assert!(undo(&setup, &entry, NOTHING, counts).unwrap_err().contains("--remove-inserted"));
+    assert_eq!(undo_with(Removal::All, &setup, &entry, NOTHING, counts).as_deref(), Ok("33"));
+    let changed = undo_with(Removal::All, &setup, &entry, "UPDATE t SET v = v || v", counts);
+    assert_eq!(changed.unwrap_err(), "t (k = 4) has been changed or deleted since");
+}
+
+#[test]
+fn counter_that_was_reset_issues_no_id_again() {
+    let setup =
+        with_rows("(k INTEGER PRIMARY KEY AUTOINCREMENT, v)") + "; DELETE FROM t WHERE k = 3";
+    let entry = ["DELETE FROM t; DELETE FROM sqlite_sequence"];
+    let undone = undo(&setup, &entry, NOTHING, "SELECT seq AS it FROM sqlite_sequence");
+    assert_eq!(undone.as_deref(), Ok("3"));
 }
 
 #[test]

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Client, Error};
+use quorate_core::Index;
 use quorate_core::backup::LogPlace;
 use quorate_core::sql::application::{Application, Definitions, Feature};
 use quorate_core::sql::connection::{Connection, ConnectionError, Transport};
 use quorate_core::sql::{Op, Response, Statement, Statements, TransactionKey, Value};
-use quorate_io::backup::{Committed, format_time};
-use quorate_io::sqlite::{self, Conflicts, TablePlan, UndoError};
+use quorate_io::backup::{BackupReader, Committed, History, format_time};
+use quorate_io::sqlite::{self, Conflicts, TablePlan, UndoError, UndoOutcome};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
@@ -29,6 +30,8 @@ use crate::output::{print, print_json, table};
 const CONFLICTS_SHOWN_MAX: usize = 100;
 /// The time limit of one request. The commit replicates all rows.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// How often the store is listed again for an entry that it lacks, once a second.
+const POLLS: u32 = 5;
 
 /// Arguments of `quorate backups undo`.
 #[derive(Args, Debug)]
@@ -41,6 +44,9 @@ pub(crate) struct Undo {
     /// Undo only its changes to this table. May be repeated [default: all tables]
     #[arg(long, value_name = "NAME")]
     table: Vec<String>,
+    /// Also delete all rows that the transaction inserted
+    #[arg(long)]
+    remove_inserted: bool,
     /// The timeline to use, or a prefix of it, if `quorate backups list` shows several
     #[arg(long, value_name = "ID")]
     timeline: Option<String>,
@@ -72,8 +78,10 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
     let client = runtime.block_on(connect(Some(database), &args.target))?.client.timeout(TIMEOUT);
     let history =
         find_history(&reader, (database, args.timeline.as_deref()), Point::Entry, dir.path())?;
-    let (transaction, undo) =
-        reader.undo(&history, *place, &args.table, dir.path()).map_err(|error| {
+    let history = await_entry(&reader, history, place.index)?;
+    let (transaction, undo) = reader
+        .undo(&history, *place, (&args.table, args.remove_inserted), dir.path())
+        .map_err(|error| {
             Failure::Refused(format!(
                 "cannot undo transaction {place} of {database}: {error}. Nothing was changed"
             ))
@@ -88,9 +96,16 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
         confirm(&format!("write these rows to {database}?"), "pass --yes to carry out this plan")?;
     }
     let mut live = Live { runtime: &runtime, client: Link(client), sql: Connection::default() };
-    let conflicts = live.write(&undo, !args.dry_run);
+    let outcome = live.write(&undo, !args.dry_run);
     runtime.block_on(live.sql.roll_back(&mut live.client));
-    let conflicts = conflicts?;
+    let UndoOutcome { conflicts, renumbered } = outcome?;
+    for (table, count) in renumbered.iter() {
+        eprintln!(
+            "note: newer rows use the hidden rowid of {count} of the rows of {}. These keep their primary key, and \
+             get another rowid",
+            one_line(table)
+        );
+    }
     let is_applied = conflicts.is_empty() && !args.dry_run;
     if args.json {
         let conflicts = Vec::from_iter(
@@ -98,6 +113,7 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
         );
         print_json(&json!({
             "id": place.to_string(), "applied": is_applied, "tables": undo.tables(), "conflicts": conflicts,
+            "renumbered": renumbered,
         }))?;
     }
     match (conflicts.is_empty(), args.json) {
@@ -106,6 +122,27 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
         (true, false) if is_applied => print(&format!("undid transaction {place} of {database}\n")),
         (true, false) => print("no conflicts; nothing was changed\n"),
     }
+}
+
+/// Waits until the backup has the entry at `index`, which may have only just been committed.
+fn await_entry(
+    reader: &BackupReader,
+    mut history: History,
+    index: Index,
+) -> Result<History, Failure> {
+    let mut polls = 0..POLLS;
+    while history.last_index() < index {
+        if polls.next().is_none() {
+            return Err(Failure::Refused(format!(
+                "the backup ends at LSN {}, before LSN {index}; nothing was changed. `quorate status` shows whether it \
+                 is behind",
+                history.last_index()
+            )));
+        }
+        std::thread::sleep(Duration::from_secs(1));
+        history = reader.histories(vec![history.timeline])?.remove(0);
+    }
+    Ok(history)
 }
 
 fn format_plan(database: &str, transaction: &Committed, undo: &sqlite::Undo) -> String {
@@ -143,7 +180,7 @@ fn refusal(database: &str, place: LogPlace, conflicts: &Conflicts) -> Failure {
             &format!("\n  and {} more, which --json lists", conflicts.len() - CONFLICTS_SHOWN_MAX);
     }
     Failure::Refused(format!(
-        "transaction {place} conflicts with later changes; nothing was changed:{lines}\nResolve these and run the \
+        "transaction {place} cannot be undone; nothing was changed:{lines}\nChange these rows and run the \
          command again, or leave a table out with --table. `quorate restore {database} --before {place} --as NAME` \
          shows the old rows"
     ))
@@ -170,21 +207,21 @@ struct Live<'a> {
 
 impl Live<'_> {
     /// Runs `undo` in one transaction. Leaves that open unless it `commits` and there are no conflicts.
-    fn write(&mut self, undo: &sqlite::Undo, commits: bool) -> Result<Conflicts, Failure> {
+    fn write(&mut self, undo: &sqlite::Undo, commits: bool) -> Result<UndoOutcome, Failure> {
         let has_foreign_keys = self.execute("PRAGMA foreign_keys")? == [[Value::Integer(1)]];
         let without_triggers =
             Application::new(&Definitions::default(), Feature::Triggers as u8, BTreeMap::new());
         self.sql.set_application(without_triggers.map(Arc::new));
         self.sql.set_foreign_keys(false);
         self.execute("BEGIN EXCLUSIVE")?;
-        let conflicts = undo.run(has_foreign_keys, |statements| {
+        let outcome = undo.run(has_foreign_keys, |statements| {
             let results = self.runtime.block_on(self.sql.execute_all(&mut self.client, statements));
             results.map_err(|error| self.failure(error))
         })?;
-        if commits && conflicts.is_empty() {
+        if commits && outcome.conflicts.is_empty() {
             self.execute("COMMIT")?;
         }
-        Ok(conflicts)
+        Ok(outcome)
     }
 
     fn execute(&mut self, sql: &str) -> Result<Vec<Vec<Value>>, Failure> {

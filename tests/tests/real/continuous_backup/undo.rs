@@ -126,6 +126,24 @@ fn conflicts_are_named_and_triggers_do_not_run_again() {
     await_rows(&nodes, "demo", counts, &json!([[3, 2, 3]]), SETTLE_TIMEOUT);
     undo(&[&id, "--yes"]).assert(1, &["nothing was changed"]);
 
+    // The backup does not have this one yet.
+    let sql = json!({ "sql": "INSERT INTO t VALUES (4, 0, 0)" });
+    let written = HttpClient::for_node(node).post("/db/demo/execute", &sql).expect("a response").1;
+    let id = written["lsn"].to_string();
+    undo(&[&id, "--yes"]).assert(1, &["--remove-inserted"]);
+    undo(&[&id, "--yes", "--remove-inserted"]).assert(0, &[]);
+    undo(&["99999.1", "--yes"]).assert(1, &["the backup ends at LSN"]);
+    let reset = "DELETE FROM serial; DELETE FROM sqlite_sequence";
+    let serial = [
+        "CREATE TABLE serial (id INTEGER PRIMARY KEY AUTOINCREMENT)",
+        "INSERT INTO serial VALUES (1), (7)",
+        "DELETE FROM serial WHERE id = 7",
+    ];
+    node.run_ok(&[&["sql", "demo"], &serial[..]].concat());
+    undo(&[&mistake(node, reset), "--yes"]).assert(0, &[]);
+    let query = "SELECT (SELECT count(*) FROM t), n, seq FROM total, sqlite_sequence";
+    await_rows(&nodes, "demo", query, &json!([[3, 3, 7]]), SETTLE_TIMEOUT);
+
     let id = mistake(node, "DROP TABLE item");
     assert_eq!(
         transactions(node, &["--table", "ITEM", "--min-rows", "9"])[0]["other"],
