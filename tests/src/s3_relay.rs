@@ -21,7 +21,7 @@ pub struct S3Request {
     pub line: String,
     /// The headers, in lower case.
     pub headers: String,
-    /// The bytes of its response so far, including the headers.
+    /// The bytes of its response's body so far.
     pub response_bytes: Arc<AtomicU64>,
 }
 
@@ -151,7 +151,10 @@ impl Shared {
         if let S3Fault::Delay(delay) = fault {
             thread::sleep(delay);
         }
-        self.down.copy(server.take(cut), &mut client, &request.response_bytes)
+        let (mut response, mut head) = (BufReader::new(server.take(cut)), String::new());
+        while response.read_line(&mut head)? > 2 {}
+        client.write_all(head.as_bytes())?;
+        self.down.copy(response, &mut client, &request.response_bytes)
     }
 }
 

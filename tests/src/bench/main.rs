@@ -15,6 +15,7 @@ mod report;
 mod restore;
 mod scale;
 mod soak;
+mod store;
 mod tenants;
 mod vectors;
 mod writers;
@@ -73,6 +74,10 @@ enum Command {
     ///
     /// Needs the Debian package age, and SeaweedFS from tests/install-cloud-tools.sh.
     Restore(restore::Options),
+    /// The monthly price of a backup to S3, its time on a slow link, and the time to search it
+    ///
+    /// Needs SeaweedFS from tests/install-cloud-tools.sh.
+    Store(store::Options),
     /// One tenant's rate while another runs long and large queries and idles in transactions
     Tenants(tenants::Options),
     /// The cost and latency of the change feed, and catching up compared with `pg_recvlogical`
@@ -123,6 +128,7 @@ fn main() {
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
         Command::Restore(options) => restore::run(&options),
+        Command::Store(options) => store::run(&options),
         Command::Soak(options) => {
             let lab = Lab::loopback().without_time_limit();
             lab.inside(1, || soak::run(&lab, &options));

@@ -2,15 +2,12 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use clap::{Args, ValueEnum};
-use quorate_tests::{
-    Lab, Node, ResourceUsage, S3_VARIABLES, eventually, start_seaweedfs, under_load,
-};
+use quorate_tests::{Lab, Node, ResourceUsage, eventually, under_load};
 use serde_json::json;
 
 use crate::cluster::Quorate;
@@ -18,18 +15,13 @@ use crate::{idle, in_lab, report, writers};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ROUND_TRIP: Duration = Duration::from_millis(40);
-/// Amazon S3's prices in US dollars per million requests: for GET, and for PUT and LIST.
-const PRICES: [f64; 2] = [0.4, 5.0];
-/// The time in which each of 333 shards on a node has its last write audited, 30 in each interval of 30 s.
-const FIRST_AUDITS: Duration = Duration::from_secs(480);
-const MONTH: Duration = Duration::from_secs(730 * 3600);
 
 #[derive(Args)]
 pub(crate) struct Options {
     /// The measurements to run
     #[arg(value_enum, required = true)]
     parts: Vec<Part>,
-    /// The duration of the load before `memory`, and of the counts of `backup`, `cpu` and `join`
+    /// The duration of the load before `memory`, and of the counts of `cpu` and `join`
     #[arg(long, default_value_t = 120)]
     seconds: u64,
     /// The number of databases in `cpu` [default: 1000] and `join` [default: 10000]
@@ -43,8 +35,6 @@ enum Part {
     Servers,
     /// The write rate with 40 ms between the servers
     Sites,
-    /// The S3 requests for 1,000 idle databases. Needs SeaweedFS from tests/install-cloud-tools.sh
-    Backup,
     /// The memory of nodes that are idle again
     Memory,
     /// The CPU time of a node with idle databases and a backup to a directory
@@ -64,7 +54,6 @@ pub(crate) fn run(options: &Options) {
                 report::row("with 25 servers", [100.0 * many / few], "%", "at most 120");
             }
             Part::Sites => in_lab(sites),
-            Part::Backup => in_lab(|lab| idle_backup(lab, duration)),
             Part::Memory => in_lab(|lab| memory(lab, duration)),
             Part::Cpu => in_lab(|lab| cpu(lab, options.databases.unwrap_or(1000), duration)),
             Part::Join => in_lab(|lab| join(lab, options.databases.unwrap_or(10_000), duration)),
@@ -100,7 +89,7 @@ fn bytes_per_write(servers: usize) -> f64 {
 fn sites(lab: &Lab) {
     let nodes = (1..=3).map(|number| {
         let (port, public) = (3000 + number, 4000 + number);
-        relay(public, port, ROUND_TRIP / 2, |_| ());
+        relay(public, port, ROUND_TRIP / 2);
         let (port, public) = (port.to_string(), format!("127.0.0.1:{public}"));
         lab.node(number.into()).with(["--port", &port, "--advertise", &public])
     });
@@ -117,37 +106,6 @@ fn sites(lab: &Lab) {
             target,
         );
     }
-}
-
-fn idle_backup(lab: &Lab, duration: Duration) {
-    /// The requests so far, in the classes of [`PRICES`].
-    static REQUESTS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
-    let _store = start_seaweedfs(lab);
-    relay(8334, 8333, Duration::ZERO, |bytes| {
-        let line = bytes.split(|byte| *byte == b'\r').next().unwrap_or_default();
-        let line = String::from_utf8_lossy(line);
-        if line.ends_with(" HTTP/1.1") {
-            let is_cheap = !line.contains("list-type=") && !line.starts_with('P');
-            REQUESTS[usize::from(!is_cheap)].fetch_add(1, Ordering::Relaxed);
-        }
-    });
-    let mut nodes = lab.nodes_with(3, ["--backup-to", "s3://backups"]);
-    let variables = S3_VARIABLES.map(|(name, value)| format!("{name}={value}"));
-    let variables = variables.map(|variable| variable.replace(":8333", ":8334"));
-    nodes
-        .iter_mut()
-        .for_each(|node| node.launcher = [&["env".to_owned()], &variables[..]].concat());
-    let cluster = Quorate::start_with(lab, nodes);
-    idle::fill(&cluster, 1000);
-    thread::sleep(FIRST_AUDITS);
-    let count = || REQUESTS.each_ref().map(|count| count.swap(0, Ordering::Relaxed) as f64);
-    count();
-    thread::sleep(duration);
-    let monthly = count().map(|count| count * MONTH.div_duration_f64(duration) / 1e6);
-    report::row("GET requests a month", [monthly[0]], "million", "");
-    report::row("PUT and LIST requests a month", [monthly[1]], "million", "");
-    let cost = monthly[0] * PRICES[0] + monthly[1] * PRICES[1];
-    report::row("their price, without repeated audits", [cost], "USD", "at most 17");
 }
 
 fn cpu(lab: &Lab, databases: usize, duration: Duration) {
@@ -228,28 +186,27 @@ fn anonymous_megabytes(node: &Node) -> f64 {
     line.trim_end_matches("kB").trim().parse::<f64>().expect("a number") * 1.024 / 1000.0
 }
 
-/// Forwards connections from one loopback port to another, with `delay` in each direction. `inspect`
-/// sees each piece that a client sends. The threads end with the process.
-fn relay(from: u16, to: u16, delay: Duration, inspect: fn(&[u8])) {
+/// Forwards connections from one loopback port to another, with `delay` in each direction.
+/// The threads end with the process.
+fn relay(from: u16, to: u16, delay: Duration) {
     let listener = TcpListener::bind(("127.0.0.1", from)).expect("a port");
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             if let Ok(server) = TcpStream::connect(("127.0.0.1", to)) {
-                forward(&client, &server, delay, inspect);
-                forward(&server, &client, delay, |_| ());
+                forward(&client, &server, delay);
+                forward(&server, &client, delay);
             }
         }
     });
 }
 
-fn forward(from: &TcpStream, to: &TcpStream, delay: Duration, inspect: fn(&[u8])) {
+fn forward(from: &TcpStream, to: &TcpStream, delay: Duration) {
     let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().expect("a socket"));
     _ = to.set_nodelay(true);
     let (queue, queued) = mpsc::channel();
     thread::spawn(move || {
         let mut buffer = vec![0; 1 << 18];
         while let Ok(length @ 1..) = from.read(&mut buffer) {
-            inspect(&buffer[..length]);
             _ = queue.send((Instant::now() + delay, buffer[..length].to_vec()));
         }
     });
