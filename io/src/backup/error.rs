@@ -115,7 +115,7 @@ impl From<object_store::Error> for BackupError {
 pub(super) fn explain(error: &object_store::Error) -> String {
     let (message, cause) = (error.to_string(), root_cause(error));
     let (request, _) = message.split_once(&cause).unwrap_or((&message, ""));
-    // The library goes on to list its settings for retries.
+    // The rest lists the library's settings for retries.
     let (request, _) = request.split_once(", after ").unwrap_or((request, ""));
     match request.trim_end_matches([' ', ':', '-']) {
         "" => without_markup(&cause),

@@ -80,8 +80,9 @@ impl Transport {
     /// Every request of a backup can be repeated, so the library may retry whatever has happened to it.
     fn failure(&self, reason: String) -> HttpError {
         // Waiting does not help with this one.
-        if reason.contains("UnknownIssuer") {
-            let reason = format!("{reason}; name the certificate's authority in AWS_CA_BUNDLE");
+        if reason.contains("invalid peer certificate") {
+            let reason =
+                format!("{reason}; check the endpoint, or name its authority in AWS_CA_BUNDLE");
             return HttpError::new_boxed(HttpErrorKind::Unknown, reason.into());
         }
         self.report(StoreEvent::Trouble(reason.clone()));
@@ -142,8 +143,16 @@ impl HttpConnector for Transport {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_listing = request.uri().query().is_some_and(|it| it.contains("list-type="));
         let mut response = self.send(request).await?;
         let (status, headers) = (response.status(), std::mem::take(response.headers_mut()));
+        // The library would read it as an empty bucket.
+        let is_page =
+            headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+        if is_listing && is_page && status.is_success() {
+            let reason = "the endpoint answers with a web page; check that it is the S3 API";
+            return Err(HttpError::new_boxed(HttpErrorKind::Unknown, reason.into()));
+        }
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             self.report(StoreEvent::Trouble(format!("it answers {status}")));
         }

@@ -204,6 +204,32 @@ fn empty_variables_are_unset_and_the_container_gives_the_credentials() {
 }
 
 #[test]
+fn certificate_is_refused_at_once_unless_the_bundle_has_it() {
+    let lab = Lab::loopback();
+    let openssl = |args: &str| {
+        let mut command = lab.program_command(1, Path::new("openssl"));
+        command.args(args.split_whitespace()).current_dir(lab.path(""));
+        command
+    };
+    let create = "req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out ca.pem -subj /CN=store \
+                  -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
+    assert!(openssl(create).output().expect("openssl").status.success());
+    let serve = "s_server -quiet -www -accept 127.0.0.1:9443 -cert ca.pem -key key.pem";
+    let _server = Process::spawn_logged(&mut openssl(serve), &lab.path("server.out"));
+    let list = |bundle: &str| {
+        let own = [("AWS_ENDPOINT_URL_S3", "https://127.0.0.1:9443"), ("AWS_CA_BUNDLE", bundle)];
+        lab.run_with(
+            1,
+            &["backups", "list", "--from", URL],
+            &[&S3_VARIABLES[..], &own].concat(),
+            "",
+        )
+    };
+    list("").assert(1, &["invalid peer certificate", "AWS_CA_BUNDLE"]);
+    list(&lab.path_string("ca.pem")).assert(1, &["answers with a web page"]);
+}
+
+#[test]
 fn retention_covers_unfinished_files_and_a_continued_cluster_but_no_other() {
     let lab = Lab::loopback();
     let (store, dir) = (Store { lab: &lab, url: lab.path_string("store") }, lab.path("store"));
