@@ -16,6 +16,8 @@ use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;
 use crate::commands::changes::Changes;
 use crate::commands::db::Db;
+use crate::commands::export::Export;
+use crate::commands::import::Import;
 use crate::commands::key::Key;
 use crate::commands::merge::Merge;
 use crate::commands::new_identity::NewIdentity;
@@ -93,6 +95,10 @@ pub(crate) enum Command {
     Sql(Sql),
     /// Run SQL interactively or from a script, with automatic failover
     Shell(Shell),
+    /// Load CSV, TSV, JSON, JSON Lines or SQL into a database, in one transaction
+    Import(Box<Import>),
+    /// Write a table, a query's result or a whole database to a file
+    Export(Export),
     /// Print the changes to a database, and optionally keep following them
     Changes(Changes),
     /// Run a local proxy that gives HTTP and libSQL clients automatic failover

@@ -64,6 +64,8 @@ fn run_command(command: Command) -> Result<(), exit::Failure> {
         Command::Cancel(args) => commands::activity::cancel(&args),
         Command::Sql(args) => commands::sql::run(&args),
         Command::Shell(args) => commands::shell::run(&args),
+        Command::Import(args) => commands::import::run(&args),
+        Command::Export(args) => commands::export::run(&args),
         Command::Changes(args) => commands::changes::run(&args),
         Command::Proxy(args) => commands::proxy::run(&args),
         Command::Run(args) => commands::run::run(&args),

@@ -65,6 +65,11 @@ impl Pty {
         self.keys.write_all(keys.as_bytes()).expect("the terminal accepts input");
     }
 
+    /// Has the effect of Ctrl-C, which this terminal cannot send because it controls no process.
+    pub fn interrupt(&mut self) {
+        self.process.signal(rustix::process::Signal::INT);
+    }
+
     /// All output so far, including escape sequences.
     #[must_use]
     pub fn output(&self) -> String {

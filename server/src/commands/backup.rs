@@ -1,17 +1,15 @@
 //! `quorate backup`: downloads a copy of each shard to an SQLite file.
 
+use std::io;
 use std::io::{IsTerminal as _, Read as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use std::{fs, io};
 
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_core::node::StuckShard;
-use tempfile::NamedTempFile;
 
 use super::db::shard_names;
+use super::partial_file::{self, already_exists};
 use super::sync::PROGRESS_TEMPLATE;
 use crate::api::view::StatusView;
 use crate::api_client::{Client, Download};
@@ -21,15 +19,6 @@ use crate::output::terminal::progress_style;
 
 /// Buffer size for writing a backup.
 const BUFFER_BYTES: usize = 256 * 1024;
-
-/// A partial backup is named `FILE.`, then [`PARTIAL_RANDOM_CHARS`] random characters, then this
-/// suffix.
-const PARTIAL_SUFFIX: &str = ".unfinished";
-
-const PARTIAL_RANDOM_CHARS: usize = 6;
-
-/// A partial backup that has not been modified for this long is considered abandoned.
-const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 
 /// Arguments of `quorate backup`.
 #[derive(Args, Debug)]
@@ -121,7 +110,7 @@ pub(super) fn fetch(
     } else {
         ProgressBar::hidden()
     };
-    let mut partial = create_partial_file(file).map_err(write_error)?;
+    let mut partial = partial_file::create(file).map_err(write_error)?;
     let (mut body, mut buffer, mut bytes) = (bar.wrap_read(body), vec![0; BUFFER_BYTES], 0);
     let read_error = loop {
         match body.read(&mut buffer) {
@@ -144,16 +133,8 @@ pub(super) fn fetch(
             client.label
         )));
     }
-    partial.as_file().sync_all().map_err(write_error)?;
-    match partial.persist_noclobber(file) {
-        Ok(_) => {
-            check_pages(client, file).map(|()| Download { lsn, bytes, may_lack_writes, body: () })
-        }
-        Err(failed) if failed.error.kind() == io::ErrorKind::AlreadyExists => {
-            Err(already_exists(file))
-        }
-        Err(failed) => Err(write_error(failed.error)),
-    }
+    partial_file::complete(partial, file)?;
+    check_pages(client, file).map(|()| Download { lsn, bytes, may_lack_writes, body: () })
 }
 
 /// Fails if the downloaded `file` is corrupt. It is kept, because it may be the only copy.
@@ -168,46 +149,6 @@ fn check_pages(client: &Client, file: &Path) -> Result<(), Failure> {
     })
 }
 
-/// Creates a unique temporary file next to `file`, which is deleted on drop. First removes partial
-/// files left by killed backups.
-fn create_partial_file(file: &Path) -> io::Result<NamedTempFile> {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let prefix = format!("{name}.");
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let is_partial = entry.file_name().to_str().is_some_and(|name| {
-            let random =
-                name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(PARTIAL_SUFFIX));
-            random.is_some_and(|random| random.len() == PARTIAL_RANDOM_CHARS)
-        });
-        if is_partial && is_abandoned(&entry.path()).unwrap_or(false) {
-            // A leftover file only wastes disk space.
-            let _ = fs::remove_file(entry.path());
-        }
-    }
-    let partial = tempfile::Builder::new()
-        .prefix(&prefix)
-        .rand_bytes(PARTIAL_RANDOM_CHARS)
-        .suffix(PARTIAL_SUFFIX)
-        // As private as the data directory.
-        .permissions(fs::Permissions::from_mode(0o600))
-        .tempfile_in(dir)?;
-    // Without file locks, only the file's age shows that it is in use.
-    let _ = partial.as_file().try_lock();
-    Ok(partial)
-}
-
-/// Whether a partial file is old and not locked by a running backup.
-fn is_abandoned(path: &Path) -> io::Result<bool> {
-    let file = fs::File::open(path)?;
-    let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
-    Ok(age > ABANDONED_AFTER && file.try_lock().is_ok())
-}
-
-fn already_exists(file: &Path) -> Failure {
-    Failure::Usage(format!("{} already exists: choose another file name", file.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -217,27 +158,5 @@ mod tests {
         for (file, expected) in [("a/demo.sqlite", "a/demo-usa.sqlite"), ("demo", "demo-usa")] {
             assert_eq!(shard_file_name(Path::new(file), "usa"), Path::new(expected));
         }
-    }
-
-    #[test]
-    fn next_backup_removes_abandoned_partial_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("demo.sqlite");
-        let in_progress = create_partial_file(&file).unwrap();
-        let abandoned = dir.path().join("demo.sqlite.AbCdEf.unfinished");
-        let unrelated = dir.path().join("demo.sqlite.notes.unfinished.txt");
-        let young = dir.path().join("demo.sqlite.123456.unfinished");
-        for path in [&abandoned, &unrelated, &young] {
-            fs::write(path, "half").unwrap();
-        }
-        let old = std::time::SystemTime::now() - 2 * ABANDONED_AFTER;
-        for path in [&abandoned, &unrelated, in_progress.path()] {
-            fs::File::options().write(true).open(path).unwrap().set_modified(old).unwrap();
-        }
-        let next = create_partial_file(&file).unwrap();
-        assert!(!abandoned.exists());
-        assert!(
-            [&unrelated, &young, in_progress.path(), next.path()].iter().all(|path| path.exists())
-        );
     }
 }

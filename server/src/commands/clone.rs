@@ -3,7 +3,7 @@
 use super::backup::fetch;
 use super::backups::working_dir;
 use super::database_file::DatabaseSource;
-use super::{db, import};
+use super::{db, new_database};
 use crate::api::databases::{CreateRequest, DatabaseView};
 use crate::api::settings::SettingsJson;
 use crate::api_client::Client;
@@ -25,7 +25,7 @@ pub(super) fn create(
     let view: DatabaseView = client.get(&format!("/db/{source}"))?;
     let request = CreateRequest { settings, like: Some(source.to_owned()), dry_run: false };
     db::check_creation(client, name, request.clone())?;
-    let (dir, mut files, mut bytes) = (working_dir(None)?, import::Files::new(), 0);
+    let (dir, mut files, mut bytes) = (working_dir(None)?, new_database::Files::new(), 0);
     for shard in view.shards.keys() {
         let file = dir.path().join(format!("{shard}.sqlite"));
         let download = fetch(client, source, shard, &file, allow_stale)?;
@@ -39,6 +39,6 @@ pub(super) fn create(
         files.insert(shard.clone(), DatabaseSource::open(&file)?.into_database()?);
     }
     drop(dir);
-    import::create(client, name, request, files)?;
+    new_database::create(client, name, request, files)?;
     Ok(format!("from database {source} ({bytes} bytes)"))
 }

@@ -7,25 +7,18 @@ use std::path::Path;
 
 use quorate_io::sqlite::{DatabaseBuilder, scratch_directory};
 
+use super::input::{Input, Pass, SQLITE_MAGIC, TextEncoding};
 use super::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement};
 use super::script::statement::first_word;
-use super::script::{ScriptCommand, ScriptReader, input_bytes, standard_input};
+use super::script::{ScriptCommand, ScriptReader};
 use crate::api::maintenance::RestoreResponse;
 use crate::api_client::Client;
 use crate::exit::Failure;
 use crate::output::progress::Progress;
 
-const MAGIC: &[u8; 16] = b"SQLite format 3\0";
-
 /// An SQLite database or an SQL script, from a file or a pipe.
 pub(super) struct DatabaseSource {
-    /// The path, or "standard input".
-    pub(super) name: String,
-    /// The first bytes, which have already been read from `file`.
-    head: Vec<u8>,
-    file: File,
-    /// The size, if `file` is a regular file that was opened by name.
-    bytes: Option<u64>,
+    pub(super) input: Input,
 }
 
 impl DatabaseSource {
@@ -34,25 +27,26 @@ impl DatabaseSource {
     /// # Errors
     /// [`Failure::Usage`] if it cannot be read, or is a database with a non-empty WAL or journal.
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
-        let is_stdin = path == Path::new("-");
-        let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
-        if name.contains("://") || !is_stdin && path.is_dir() {
+        if path.to_string_lossy().contains("://") || path != Path::new("-") && path.is_dir() {
             return Err(Failure::usage(
                 "expected an SQLite file or a dump; for a continuous backup, run `quorate restore \
                  DB --from URL`, with `--as NAME` for a new database",
             ));
         }
-        let read_error = |error: io::Error| Failure::Usage(format!("cannot read {name}: {error}"));
-        let file =
-            if is_stdin { standard_input() } else { File::open(path) }.map_err(read_error)?;
-        let mut head = Vec::new();
-        (&file).take(MAGIC.len() as u64).read_to_end(&mut head).map_err(read_error)?;
-        let bytes = if is_stdin { None } else { input_bytes(&file) };
-        if head == MAGIC && bytes.is_some() {
-            // SQLite keeps the WAL and journal next to the real file, not next to a symlink.
-            check_sidecars(&path.canonicalize().map_err(read_error)?, &name)?;
+        let input = Input::open(path, TextEncoding::default()).map_err(Failure::Usage)?;
+        // SQLite keeps the WAL and journal next to the real file, not next to a symlink.
+        if input.plain_file(SQLITE_MAGIC).is_some()
+            && let Ok(path) = path.canonicalize()
+        {
+            check_sidecars(&path, &input.name)?;
         }
-        Ok(Self { name, head, file, bytes })
+        Ok(Self { input })
+    }
+
+    /// Sets the encoding of a script.
+    pub(super) fn with_encoding(mut self, encoding: Option<TextEncoding>) -> Self {
+        self.input.encoding = encoding.unwrap_or_default();
+        self
     }
 
     /// Reads the whole input. A script is run on a new database in a temporary file.
@@ -60,12 +54,14 @@ impl DatabaseSource {
     /// # Errors
     /// [`Failure::Usage`] if the input is invalid or incomplete, or the temporary disk is full.
     pub(super) fn into_database(self) -> Result<DatabaseFile, Failure> {
-        let Self { name, head, file, bytes } = self;
-        let file = match (head == MAGIC, bytes) {
-            (true, Some(_)) => Ok(file),
-            (true, None) => spool(head.as_slice().chain(file)),
-            (false, _) => build(head.as_slice().chain(file), bytes),
+        let (input, name) = (&self.input, &self.input.name);
+        let read = || {
+            let mut head = Vec::new();
+            let mut start = input.bytes(Pass::Preview)?.take(SQLITE_MAGIC.len() as u64);
+            start.read_to_end(&mut head).map_err(|error| error.to_string())?;
+            if head == SQLITE_MAGIC { spool(input.bytes(Pass::Last)?) } else { build(input) }
         };
+        let file = input.plain_file(SQLITE_MAGIC).map_or_else(read, Ok);
         let failure = |problem: String| {
             Failure::Usage(format!("cannot load {name}: {problem}; nothing was changed"))
         };
@@ -120,7 +116,7 @@ fn check_sidecars(path: &Path, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Copies a pipe to a temporary file, so that a slow writer cannot make the upload time out.
+/// Copies a pipe or a compressed file to a temporary file, so that a slow writer cannot make the upload time out.
 fn spool(input: impl io::Read) -> Result<File, String> {
     let (directory, progress) = (scratch_directory(), Progress::new("reading", None));
     let copy = || {
@@ -130,15 +126,15 @@ fn spool(input: impl io::Read) -> Result<File, String> {
     copy().map_err(|error| format!("cannot copy it to {}: {error}", directory.display()))
 }
 
-/// Runs a script of `bytes` bytes on a new database.
-fn build(input: impl io::Read, bytes: Option<u64>) -> Result<File, String> {
-    let progress = Progress::new("running SQL", bytes);
-    let (mut reader, mut parser) = (ScriptReader::new(input), DumpParser::default());
+/// Runs a script on a new database.
+fn build(input: &Input) -> Result<File, String> {
+    let progress = input.progress("running SQL");
+    let (mut reader, mut parser) = (ScriptReader::new(input, Pass::Last)?, DumpParser::whole());
     let builder = DatabaseBuilder::new().map_err(|error| error.to_string())?;
     // The last statement that ended a transaction.
     let (mut ended_by, mut line) = (String::new(), 0);
     while let Some(item) = reader.next_item()? {
-        progress.set_position(reader.bytes_read());
+        progress.set_position(input.position());
         let is_first = std::mem::replace(&mut line, item.line) == 0;
         let fail = |problem: &str| match is_first {
             true => format!("it is not a SQLite database or SQL script (line {line}: {problem})"),
@@ -187,6 +183,10 @@ mod tests {
 
     use super::*;
 
+    fn build(script: &[u8]) -> Result<File, String> {
+        super::build(&Input::of(script, TextEncoding::Utf8))
+    }
+
     #[test]
     fn database_with_uncheckpointed_changes_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
@@ -195,7 +195,7 @@ mod tests {
         let rejects =
             |path: &Path, part| matches!(open(path), Err(Failure::Usage(m)) if m.contains(part));
         assert!(rejects(&path, "cannot read"));
-        std::fs::write(&path, [&MAGIC[..], &[0; 500]].concat()).unwrap();
+        std::fs::write(&path, [&SQLITE_MAGIC[..], &[0; 500]].concat()).unwrap();
         assert_eq!(open(&path).unwrap().into_database().unwrap().bytes, 516);
         let link = dir.path().join("link.sqlite");
         std::os::unix::fs::symlink(&path, &link).unwrap();
@@ -216,12 +216,12 @@ mod tests {
         let dump = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\nCREATE TABLE t(a);\n\
             INSERT INTO t VALUES('x;');\nDELETE FROM sqlite_sequence;\nCOMMIT;";
         for length in 0..dump.len() {
-            assert!(build(&dump.as_bytes()[..length], None).is_err(), "{}", &dump[..length]);
+            assert!(build(&dump.as_bytes()[..length]).is_err(), "{}", &dump[..length]);
         }
-        build(dump.as_bytes(), None).unwrap();
+        build(dump.as_bytes()).unwrap();
         let failed = dump.replace("COMMIT;", "ROLLBACK; -- due to errors");
-        assert!(build(failed.as_bytes(), None).unwrap_err().contains("ROLLBACK"));
-        let empty = build(&b"BEGIN TRANSACTION;\nCOMMIT;\n"[..], None).unwrap();
+        assert!(build(failed.as_bytes()).unwrap_err().contains("ROLLBACK"));
+        let empty = build(&b"BEGIN TRANSACTION;\nCOMMIT;\n"[..]).unwrap();
         assert!(empty.metadata().unwrap().len() > 0);
     }
 
@@ -230,7 +230,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let other = dir.path().join("other").display().to_string();
         for sql in [format!("ATTACH '{other}' AS o"), format!("VACUUM INTO '{other}'")] {
-            let error = build(format!("CREATE TABLE t(a);\n{sql};").as_bytes(), None).unwrap_err();
+            let error = build(format!("CREATE TABLE t(a);\n{sql};").as_bytes()).unwrap_err();
             assert!(error.starts_with("line 2: ") && error.contains("other files"), "{error}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -9,8 +9,9 @@ use ureq::http::Method;
 
 use super::database_file::DatabaseSource;
 use super::db_config::{ConfigArgs, Placement, SettingArgs};
+use super::input::TextEncoding;
 use super::usage::UsageArgs;
-use super::{clone, commit_change, db_config, import};
+use super::{clone, commit_change, db_config, new_database};
 use crate::api::admin::Change;
 use crate::api::confirmation::Hazard;
 use crate::api::databases::{CreateRequest, DatabaseView};
@@ -50,6 +51,9 @@ Examples:
         /// Fill the shard main from an SQLite database or SQL dump; - for standard input
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
+        /// Encoding of a dump without a byte order mark, such as windows-1252 [default: utf-8]
+        #[arg(long, value_name = "NAME", value_parser = TextEncoding::parse, requires = "from")]
+        encoding: Option<TextEncoding>,
         /// Copy the content and settings of this database, which stays in use
         #[arg(long, value_name = "DB", conflicts_with = "from")]
         from_db: Option<String>,
@@ -162,6 +166,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             name,
             db_config,
             from,
+            encoding,
             from_db,
             allow_stale,
             foreign_keys,
@@ -173,7 +178,12 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             let initial = placement.added_to(db_config::read_settings(db_config.as_deref())?);
             let initial = settings.added_to(initial);
             let details = match (from, from_db) {
-                (Some(file), _) => create_from(target, name, initial, file)?,
+                (Some(file), _) => create_from(
+                    target,
+                    name,
+                    initial,
+                    DatabaseSource::open(file)?.with_encoding(*encoding),
+                )?,
                 (_, Some(source)) => {
                     clone::create(&Client::find(target)?, name, initial, source, *allow_stale)?
                 }
@@ -278,16 +288,15 @@ fn create_from(
     target: &Target,
     name: &str,
     settings: SettingsJson,
-    file: &Path,
+    source: DatabaseSource,
 ) -> Result<String, Failure> {
-    let source = DatabaseSource::open(file)?;
     let client = Client::find(target)?;
     let request = CreateRequest { settings, ..CreateRequest::default() };
     // Catch an invalid request before reading a large dump.
     check_creation(&client, name, request.clone())?;
-    let source_name = source.name.clone();
+    let source_name = source.input.name.clone();
     let files = [(MAIN.to_owned(), source.into_database()?)].into();
-    let response = import::create(&client, name, request, files)?;
+    let response = new_database::create(&client, name, request, files)?;
     Ok(format!("from {source_name} ({} bytes)", response.bytes))
 }
 

@@ -9,6 +9,7 @@ use quorate_core::node::StuckShard;
 use super::backup::stuck_shard;
 use super::backups::restore::{self as point_in_time, PointInTime};
 use super::database_file::DatabaseSource;
+use super::input::TextEncoding;
 use super::warn_if_pending;
 use crate::api::confirmation::Hazard;
 use crate::api::databases::DatabaseView;
@@ -50,6 +51,9 @@ pub(crate) struct Restore {
     #[arg(conflicts_with = "from",
         required_unless_present_any = ["from", "at", "lsn", "before", "timeline", "new_name", "output"])]
     file: Option<PathBuf>,
+    /// Encoding of a dump without a byte order mark, such as windows-1252 [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = TextEncoding::parse, requires = "file")]
+    encoding: Option<TextEncoding>,
     #[command(flatten)]
     pub(super) backup: PointInTime,
     /// Do not prompt for confirmation
@@ -83,8 +87,8 @@ pub(super) fn replace_contents(
 ) -> Result<(), Failure> {
     let (database, shard) = parse_database_name(destination)?;
     let shard = shard.unwrap_or(MAIN);
-    let source = DatabaseSource::open(file)?;
-    let name = description.unwrap_or_else(|| source.name.clone());
+    let source = DatabaseSource::open(file)?.with_encoding(args.encoding);
+    let name = description.unwrap_or_else(|| source.input.name.clone());
     let client = Client::find(&args.target)?;
     // Catch a misspelled name before uploading the file.
     let lacks_it = |status: StatusView| !status.databases.iter().any(|name| name == database);

@@ -64,7 +64,8 @@ pub(crate) struct EmbeddedStream {
 impl EmbeddedStream {
     pub(crate) fn new(caller: ProxyCaller, database: &str) -> Self {
         let backend = Backend::Cluster(caller);
-        let stream = Stream::new(backend.clone(), database.to_owned(), StreamState::default());
+        let mut stream = Stream::new(backend.clone(), database.to_owned(), StreamState::default());
+        stream.raw_text = true;
         Self { backend, stream }
     }
 
@@ -100,14 +101,13 @@ impl EmbeddedStream {
         Ok(StreamedRows { head, spooled: Some(spooled) })
     }
 
-    /// Runs statements that change rows, in one request, until one fails. Requires
-    /// [`Self::is_writing`].
+    /// Runs statements that change rows, in one request, until one fails, and returns the number
+    /// of changed rows. Requires [`Self::is_writing`].
     pub(crate) async fn execute_all(
         &mut self,
         statements: Vec<Statement>,
-    ) -> Result<(), StreamError> {
-        self.executor().execute_all(statements).await?;
-        Ok(())
+    ) -> Result<u64, StreamError> {
+        Ok(self.executor().execute_all(statements).await?.iter().map(|rows| rows.affected).sum())
     }
 
     /// Rolls back the current transaction, if any.

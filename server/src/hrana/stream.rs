@@ -98,11 +98,13 @@ pub(super) struct Stream {
     pub(super) state: StreamState,
     /// The client has closed the stream.
     is_closed: bool,
+    /// See [`Statements::raw_text`]. JSON cannot carry such text.
+    pub(super) raw_text: bool,
 }
 
 impl Stream {
     pub(super) fn new(backend: Backend, database: String, state: StreamState) -> Self {
-        Self { backend, database, state, is_closed: false }
+        Self { backend, database, state, is_closed: false, raw_text: false }
     }
 
     /// Takes the state of a stream that the client will continue.
@@ -139,10 +141,12 @@ struct StreamTransport<'r> {
     held: HeldResults,
     /// Approximate size of the response so far, in bytes.
     response_bytes: usize,
+    raw_text: bool,
 }
 
 impl Transport for StreamTransport<'_> {
     async fn send(&mut self, op: Op, mut transaction: Statements) -> Response {
+        transaction.raw_text = self.raw_text;
         let has_room = self.response_bytes < SPOOL_AFTER_BYTES;
         transaction.inline_bytes = Some(if has_room { INLINE_BYTES } else { SMALL_RESULT_BYTES });
         let (database, timeout) = (self.database.to_owned(), self.backend.request_timeout());
@@ -184,10 +188,11 @@ pub(super) struct StreamExecutor<'r> {
 
 impl<'r> StreamExecutor<'r> {
     pub(super) fn new(backend: &'r Backend, stream: &'r mut Stream) -> Self {
-        let Stream { database, state, is_closed, .. } = stream;
+        let Stream { database, state, is_closed, raw_text, .. } = stream;
         let StreamState { connection, stored, has_failed_commit } = state;
         let held = HeldResults::default();
-        let transport = StreamTransport { backend, database, held, response_bytes: 0 };
+        let transport =
+            StreamTransport { backend, database, held, response_bytes: 0, raw_text: *raw_text };
         let (sql_bytes, statement_count, commit_error) = Default::default();
         Self {
             connection,

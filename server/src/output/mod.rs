@@ -30,10 +30,23 @@ pub(crate) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
 
 /// Writes to standard output. Exits successfully if the reader has closed the pipe.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
-    let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
-        other => other
-            .map_err(|error| Failure::Refused(format!("cannot write to standard output: {error}"))),
+    let written = StandardOutput.write_all(text.as_bytes());
+    written.map_err(|error| Failure::Refused(format!("cannot write to standard output: {error}")))
+}
+
+/// Standard output without a buffer, which exits as [`print()`] does.
+pub(crate) struct StandardOutput;
+
+impl io::Write for StandardOutput {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut out = io::stdout().lock();
+        match out.write_all(bytes).and_then(|()| out.flush()) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
+            other => other.map(|()| bytes.len()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }

@@ -31,6 +31,13 @@ impl Progress {
         }
     }
 
+    /// Names the next stage of the work, if the line is shown.
+    pub(crate) fn set_activity(&self, activity: &'static str) {
+        if let Some(bar) = self.bar.get() {
+            bar.set_message(activity);
+        }
+    }
+
     /// Removes the line until the next [`Self::set_position`].
     pub(crate) fn clear(&mut self) {
         self.bar.take();
@@ -76,10 +83,8 @@ impl<R: io::Read> io::Read for CountingReader<'_, R> {
         let read = self.input.read(buffer)?;
         self.bytes += read as u64;
         self.progress.set_position(self.bytes);
-        if read == 0
-            && let Some(bar) = self.progress.bar.get()
-        {
-            bar.set_message(self.next);
+        if read == 0 {
+            self.progress.set_activity(self.next);
         }
         Ok(read)
     }

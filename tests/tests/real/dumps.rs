@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::command_completion::query;
 
+const RAW: &str = "--encoding=raw";
 const HEADER: &str = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n";
 
 /// Runs the `sqlite3` program on the file `input`, and returns its output.
@@ -87,12 +88,15 @@ fn every_way_of_loading_gives_the_same_database() {
     let lab = Lab::loopback();
     let nodes = lab.cluster(2);
     let (original, dump) = database_and_dump(&lab, include_str!("dumps/schema.sql"));
-    for name in ["shell", "restored", "again", "of_backup"] {
+    for name in ["shell", "restored", "again", "of_backup", "imported"] {
         nodes[0].run_ok(&["db", "create", name]);
     }
-    run_on_file(&nodes[0], &["shell", "shell"], &dump);
-    run_on_file(&nodes[0], &["restore", "restored", "-", "--yes"], &dump);
-    nodes[0].run_ok(&["db", "create", "from_dump", "--from", &dump]);
+    // One of its strings is not UTF-8.
+    nodes[0].run(&["import", "imported", &dump]).assert(1, &["is not UTF-8", "--encoding raw"]);
+    run_on_file(&nodes[0], &["import", "imported", "-", RAW], &dump);
+    run_on_file(&nodes[0], &["shell", "shell", RAW], &dump);
+    run_on_file(&nodes[0], &["restore", "restored", "-", "--yes", RAW], &dump);
+    nodes[0].run_ok(&["db", "create", "from_dump", "--from", &dump, RAW]);
     run_on_file(&nodes[0], &["db", "create", "from_file", "--from", "-"], &original);
     let exported = nodes[0].run_with(&["shell", "shell"], &[], ".dump\n").assert(0, &[]);
     let read = format!(".read {}\n", lab.file("own.sql", &exported));
@@ -101,9 +105,9 @@ fn every_way_of_loading_gives_the_same_database() {
     nodes[0].run_ok(&["backup", "shell", &lab.path_string("backup")]);
     fs::write(&dump, sqlite3(&lab.path_string("backup"), &lab.path_string("dump.sql")))
         .expect("written");
-    run_on_file(&nodes[1], &["shell", "of_backup"], &dump);
+    run_on_file(&nodes[1], &["shell", "of_backup", RAW], &dump);
 
-    for name in ["shell", "restored", "from_dump", "from_file", "again", "of_backup"] {
+    for name in ["shell", "restored", "from_dump", "from_file", "again", "of_backup", "imported"] {
         assert_copy_and_dump(&lab, &nodes[1], name, &original);
         let script = "INSERT INTO words VALUES('hello'); INSERT INTO old VALUES('hello');
             INSERT INTO boxes VALUES(2, 2, 4); INSERT INTO pets(home) VALUES(1);
@@ -139,6 +143,124 @@ fn dumps_of_newer_versions_load() {
     for name in ["demo", "other"] {
         assert_eq!(query(&nodes[0], name, "SELECT a FROM n WHERE b = -9e999"), "a\nb");
     }
+}
+
+/// Loads the file `dump` into a new database by each route. Returns their names, exit codes and errors.
+fn load_by_every_route(node: &Node, prefix: &str, dump: &str) -> Vec<(String, i32, String)> {
+    let read = format!(".read {dump}\n");
+    let load = |route: &str| {
+        let name = format!("{prefix}_{route}");
+        if route != "create" {
+            node.run_ok(&["db", "create", &name]);
+        }
+        let (code, _, errors) = match route {
+            "create" => node.run_with(&["db", "create", &name, "--from", dump], &[], ""),
+            "restore" => node.run_with(&["restore", &name, dump, "--yes"], &[], ""),
+            "import" => node.run_with(&["import", &name, dump], &[], ""),
+            _ => node.run_with(&["shell", &name], &[], &read),
+        };
+        (name, code, errors)
+    };
+    ["create", "restore", "import", "shell"].map(load).into()
+}
+
+/// An export of Cloudflare D1 has no transaction, and may have a child before its parent.
+const D1: &str = "PRAGMA defer_foreign_keys=TRUE;\nCREATE TABLE loans(book REFERENCES works(id));\n\
+    INSERT INTO loans VALUES(7);\nCREATE TABLE works(id INTEGER PRIMARY KEY);\n\
+    INSERT INTO works VALUES(7);\n";
+
+#[test]
+fn dumps_of_other_systems_load_by_every_route() {
+    let lab = Lab::loopback();
+    let node = &lab.cluster(1)[0];
+    // rqlite sorts the tables by name, and compresses on request.
+    let rqlite = format!(
+        "{HEADER}DELETE FROM \"sqlite_sequence\";\nINSERT INTO \"sqlite_sequence\" VALUES('users',9);\n\
+         CREATE TABLE users(id INTEGER PRIMARY KEY AUTOINCREMENT);\n\
+         INSERT INTO \"users\" VALUES(2);\nCOMMIT;\n"
+    );
+    let rqlite = lab.file("rqlite.sql", &rqlite);
+    assert!(Command::new("gzip").arg(&rqlite).status().expect("gzip runs").success());
+    // As PowerShell's `>` writes it.
+    let turso = format!(
+        "\u{feff}{HEADER}CREATE TABLE IF NOT EXISTS notes(body);\nINSERT INTO notes VALUES('é\nü');\nCOMMIT;\n"
+    );
+    let utf16 =
+        Vec::from_iter(turso.replace('\n', "\r\n").encode_utf16().flat_map(u16::to_le_bytes));
+    fs::write(lab.path("turso.sql"), utf16).expect("written");
+    for (system, dump, sql, expected) in [
+        (
+            "d1",
+            lab.file("d1.sql", D1),
+            "SELECT 'book ' || id FROM loans JOIN works ON id = book",
+            "book 7",
+        ),
+        (
+            "rqlite",
+            rqlite + ".gz",
+            "SELECT name || seq || id FROM sqlite_sequence, users",
+            "users92",
+        ),
+        ("turso", lab.path_string("turso.sql"), "SELECT body FROM notes", "é\nü"),
+    ] {
+        for (name, code, errors) in load_by_every_route(node, system, &dump) {
+            assert_eq!(code, 0, "{name}: {errors}");
+            assert_eq!(query(node, &name, sql), expected, "{name}");
+        }
+    }
+}
+
+#[test]
+fn dump_without_a_transaction_loads_whole_or_not_at_all() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let node = &nodes[0];
+    let tables = "SELECT 'tables: ' || count(*) FROM sqlite_schema WHERE name NOT GLOB '_quorate*'";
+    let conflicting = lab.file("d1.sql", &format!("{D1}INSERT INTO works VALUES(7);\n"));
+    for (name, code, errors) in load_by_every_route(node, "d1", &conflicting) {
+        assert!(code != 0 && errors.contains("line 6: UNIQUE"), "{name}: {errors}");
+        assert!(name == "d1_create" || query(node, &name, tables) == "tables: 0", "{name}");
+    }
+    let orphan = format!("{D1}INSERT INTO loans VALUES(8);\n");
+    node.run_with(&["shell", "d1_shell"], &[], &orphan).assert(1, &["FOREIGN KEY", "table loans"]);
+    assert_eq!(query(node, "d1_shell", tables), "tables: 0");
+    // Foreign keys are enforced again after the load.
+    let read = format!(".read {}\nINSERT INTO loans VALUES(8);", lab.file("whole.sql", D1));
+    node.run_with(&["shell", "d1_shell"], &[], &read).assert(1, &["line 2: FOREIGN KEY"]);
+
+    let data = node.run_with(&["shell", "d1_shell"], &[], ".dump --data-only\n").assert(0, &[]);
+    node.run_ok(&["sql", "d1_shell", "DELETE FROM loans"]);
+    for args in [&["shell", "d1_shell"][..], &["import", "d1_shell", "-"]] {
+        node.run_with(args, &[], &data).assert(1, &["line 2: UNIQUE", "Nothing was imported"]);
+        assert_eq!(node.query("d1_shell", "SELECT * FROM loans"), Ok(vec![]));
+    }
+    node.run_ok(&["sql", "d1_shell", "DELETE FROM works"]);
+    node.run_with(&["shell", "d1_shell"], &[], &data).assert(0, &[]);
+    assert_eq!(node.query("d1_shell", "SELECT * FROM loans, works"), Ok(vec![json!([7, 7])]));
+
+    // A program that waits for each result is no dump.
+    let mut shell = Piped::start(node.command(&["shell", "demo"]));
+    shell.send_and_await("INSERT INTO t VALUES(1,1,1);", |line| line.contains("1 row affected"));
+    assert_eq!(node.query("demo", "SELECT id FROM t"), Ok(vec![json!([1])]));
+    shell.finish().assert(0, &[]);
+}
+
+#[test]
+fn imported_script_is_one_transaction() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let import = |script: &str| nodes[0].run_with(&["import", "demo", "-"], &[], script);
+    let start = "BEGIN;\nCREATE TABLE u(a);\nCOMMIT;\nINSERT INTO t(id) SELECT 1;\n";
+    for (end, problem) in [
+        ("DELETE FROM missing;", "line 5: no such table"),
+        ("BEGIN;\nROLLBACK;", "line 6: ROLLBACK marks"),
+        ("PRAGMA foreign_keys = OFF;\nDELETE FROM u;", "line 6: the script has changed PRAGMA"),
+        (".mode csv", "line 5: dot commands"),
+    ] {
+        import(&format!("{start}{end}")).assert(1, &[problem, "Nothing was imported"]);
+    }
+    assert_eq!(import(start).assert(0, &[]), "4 statements run\n");
+    assert_eq!(nodes[0].query("demo", "SELECT id FROM t LEFT JOIN u"), Ok(vec![json!([1])]));
 }
 
 /// Larger than a log entry, a request and the largest allowed result.
@@ -187,6 +309,7 @@ fn failed_or_truncated_dump_changes_nothing() {
     ] {
         for args in [
             &["shell", "demo"][..],
+            &["import", "demo", "-"],
             &["restore", "demo", "-", "--yes"],
             &["db", "create", "other", "--from", "-"],
         ] {

@@ -24,7 +24,7 @@ use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::commands::database_file::DatabaseSource;
 use crate::commands::restore::{Restore, replace_contents};
-use crate::commands::{db, import};
+use crate::commands::{db, new_database};
 use crate::exit::Failure;
 use crate::output::{print, print_json};
 
@@ -99,7 +99,7 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     db::check_creation(&client, database, CreateRequest::default())?;
     inherit(&client)?;
     let files = [(MAIN.to_owned(), DatabaseSource::open(&file)?.into_database()?)].into();
-    let response = import::create(&client, database, CreateRequest::default(), files)?;
+    let response = new_database::create(&client, database, CreateRequest::default(), files)?;
     eprintln!(
         "note: {database} was created with the default settings. Change them with `quorate db \
          config`; `quorate restore-cluster` restores them with all databases"

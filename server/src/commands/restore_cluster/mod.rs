@@ -22,7 +22,7 @@ use self::plan::{DatabasePlan, Plan, ShardPlan};
 use super::backups::restore::clock_warning;
 use super::backups::{StoreArgs, recipients, working_dir};
 use super::database_file::DatabaseFile;
-use super::{commit_change, db, import};
+use super::{commit_change, db, new_database};
 use crate::api::admin::{FinishRequest, RestorationRequest, TieBreakerRequest};
 use crate::api::databases::DatabaseView;
 use crate::api::view::StatusView;
@@ -174,7 +174,7 @@ impl Restorer<'_> {
             }
             db::remove(client, name)?;
         }
-        let mut files = import::Files::new();
+        let mut files = new_database::Files::new();
         for ShardPlan { history, target } in &database.shards {
             let shard = &history.timeline.shard;
             // The open file outlives it, so nothing is left if the process is killed later.
@@ -185,7 +185,7 @@ impl Restorer<'_> {
             }
             files.insert(shard.clone(), DatabaseFile::open(&file)?);
         }
-        import::create_quietly(client, name, database.creation(), files).map(drop)
+        new_database::create_quietly(client, name, database.creation(), files).map(drop)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Recognizes the statements of `sqlite3 .dump` that cannot be run as they are.
+//! Recognizes the statements of a dump that cannot be run as they are.
 
 use quorate_core::sql::lexer::{Token, Tokens};
 
@@ -36,12 +36,18 @@ pub(crate) enum DumpStatement {
 pub(crate) struct DumpParser {
     /// How many statements of [`HEADER`] have been seen since the last transaction ended.
     header_seen: usize,
+    is_whole: bool,
 }
 
 impl DumpParser {
+    /// A parser for a script that is loaded as a dump, whatever it starts with.
+    pub(crate) fn whole() -> Self {
+        Self { header_seen: 0, is_whole: true }
+    }
+
     /// Whether the last statement is inside the transaction of a dump.
     pub(crate) fn in_dump(&self) -> bool {
-        self.header_seen == HEADER.len()
+        self.is_whole || self.header_seen == HEADER.len()
     }
 
     pub(crate) fn classify(&mut self, sql: &str) -> DumpStatement {
@@ -75,11 +81,14 @@ impl DumpParser {
         let created = after(&["create", "table", "if", "not", "exists"])
             .or_else(|| after(&["create", "table"]))
             .and_then(|mut rest| rest.next_name());
+        let clears_sequences = after(&["delete", "from"]).is_some_and(|mut rest| {
+            rest.next_name().is_some_and(|table| table.eq_ignore_ascii_case("sqlite_sequence"))
+        });
         match created {
             Some(table) if table == "sqlite_sequence" || is_skipped(&table) => {
                 DumpStatement::Skipped
             }
-            _ if sql == "DELETE FROM sqlite_sequence;" => DumpStatement::ClearSequences,
+            _ if clears_sequences => DumpStatement::ClearSequences,
             _ => DumpStatement::Other,
         }
     }
@@ -109,6 +118,7 @@ mod tests {
             ("INSERT INTO sqlite_master(type,name)VALUES('table','f');", VirtualTable),
             ("CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);", Skipped),
             ("DELETE FROM sqlite_sequence;", ClearSequences),
+            ("DELETE FROM \"sqlite_sequence\";", ClearSequences),
             ("COMMIT;", Other),
             ("DELETE FROM sqlite_sequence;", Other),
         ] {

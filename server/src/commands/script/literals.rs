@@ -1,4 +1,4 @@
-//! Recognizes and rewrites the `INSERT` statements that make up most of a dump.
+//! Spells values in SQL, and recognizes and rewrites the `INSERT` statements of a dump.
 
 use std::fmt::Write as _;
 
@@ -93,10 +93,11 @@ impl LiteralInsert {
             if literal.len() <= LITERAL_BYTES_MAX {
                 return None;
             }
-            args.push(match literal.strip_prefix(['x', 'X']) {
-                Some(quoted) => Value::Blob(decode_hex(&unquote(quoted)?)?),
-                None => Value::Text(unquote(literal)?),
-            });
+            args.push(
+                unquote(literal)
+                    .map(Value::Text)
+                    .or_else(|| parse_blob_literal(literal).map(Value::Blob))?,
+            );
             Some("?".to_owned())
         });
         Statement::with(format!("{head}{rows}"), args)
@@ -130,6 +131,53 @@ pub(crate) fn blob_literal(bytes: &[u8]) -> String {
         let _ = write!(literal, "{byte:02x}");
     }
     literal + "'"
+}
+
+/// Reads `x'…'`.
+pub(crate) fn parse_blob_literal(text: &str) -> Option<Vec<u8>> {
+    decode_hex(text.strip_prefix(['x', 'X'])?.strip_prefix('\'')?.strip_suffix('\'')?)
+}
+
+/// Quotes a name unless it is a plain word and no keyword.
+pub(crate) fn identifier(name: &str) -> String {
+    let is_word = name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    match is_word && !quorate_io::sqlite::is_keyword(name) {
+        true => name.to_owned(),
+        false => quoted(name, '"'),
+    }
+}
+
+/// Spells a value so that every version of SQLite stores it exactly.
+pub(crate) fn literal(value: &Value) -> String {
+    match value {
+        Value::Null => "NULL".to_owned(),
+        Value::Integer(integer) => integer.to_string(),
+        Value::Real(real) => real_literal(*real),
+        Value::Text(text) => text_literal(text.as_bytes()),
+        Value::RawText(text) => text_literal(text),
+        Value::Blob(blob) => blob_literal(blob),
+    }
+}
+
+fn real_literal(real: f64) -> String {
+    if real.is_infinite() {
+        return if real > 0.0 { "9e999" } else { "-9e999" }.to_owned();
+    }
+    // SQLite's parser does not always round correctly, so the shortest spelling is used only if it
+    // is exact to the 19 digits that the parser reads.
+    let precise = format!("{real:.18e}");
+    let is_exact = precise.split_once('e').is_some_and(|(digits, _)| digits.ends_with("0000"));
+    if is_exact { format!("{real:?}") } else { precise }
+}
+
+fn text_literal(bytes: &[u8]) -> String {
+    // `sqlite3` drops a carriage return at the end of a line, and stops reading a line at a NUL.
+    let is_plain = |text: &&str| !text.contains(|c: char| c.is_control() && c != '\n' && c != '\t');
+    match std::str::from_utf8(bytes).ok().filter(is_plain) {
+        Some(text) => quoted(text, '\''),
+        None => format!("CAST({} AS TEXT)", blob_literal(bytes)),
+    }
 }
 
 /// Encloses `text` in `quote`, doubling the quotes inside it.
@@ -187,6 +235,20 @@ mod tests {
         ] {
             assert_eq!(LiteralInsert::parse(other), None, "{other}");
         }
+    }
+
+    #[test]
+    fn literals_are_exact() {
+        for (real, expected) in [
+            (1.0, "1.0"),
+            (-2.5, "-2.5"),
+            (0.1, "1.000000000000000056e-1"),
+            (f64::INFINITY, "9e999"),
+        ] {
+            assert_eq!(real_literal(real), expected);
+        }
+        assert_eq!(text_literal(b"it's\n"), "'it''s\n'");
+        assert_eq!(text_literal(b"a\r\0\xff"), "CAST(x'610d00ff' AS TEXT)");
     }
 
     #[test]

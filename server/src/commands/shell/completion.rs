@@ -1,7 +1,7 @@
 //! Tab completion for dot commands, databases, keywords, tables and columns.
 
 use super::dot::COMMANDS;
-use super::output::OutputMode;
+use crate::commands::row_format::OutputMode;
 
 /// Maximum number of names loaded from a database.
 pub(super) const NAMES_MAX: usize = 5_000;
@@ -71,8 +71,10 @@ fn complete_command(names: &CompletionNames, line: &str) -> (usize, Vec<String>)
     }
     match line.split(' ').next().unwrap_or_default() {
         ".use" => matching(names.databases.clone()),
-        ".mode" => matching(OutputMode::NAMES.map(str::to_owned).to_vec()),
-        ".timer" | ".headers" => matching(vec!["on".to_owned(), "off".to_owned()]),
+        ".mode" => matching(OutputMode::names()),
+        ".bail" | ".changes" | ".echo" | ".headers" | ".pager" | ".timer" => {
+            matching(vec!["on".to_owned(), "off".to_owned()])
+        }
         ".schema" | ".indexes" => {
             matching(names.tables.iter().map(|(table, _)| table.clone()).collect())
         }

@@ -1,37 +1,68 @@
 //! The shell's dot commands.
 
-use std::fs::File;
+use std::path::Path;
 
 use quorate_core::sql::Value;
 
 use super::errors::ShellError;
 use super::interpreter::Interpreter;
-use super::output::{OutputMode, row_count};
 use super::session::Session;
-use super::{cluster_tables, dump, import};
+use super::settings::{parse_switch, unescaped};
+use super::{cluster_tables, files};
 use crate::cli::parse_database_name;
+use crate::commands::input::{Input, TextEncoding};
+use crate::commands::row_format::{OutputMode, text_of};
+use crate::commands::script::literals::quoted;
 use crate::output::table;
 use crate::output::terminal::printable;
 
 /// Name, arguments and help text of each command.
-pub(super) const COMMANDS: [(&str, &str, &str); 17] = [
+pub(super) const COMMANDS: [(&str, &str, &str); 28] = [
+    (".bail", "on|off", "stop a script at its first error (the default), or go on"),
+    (".changes", "on|off", "show the number of changed rows after each statement"),
     (".databases", "", "list databases with their shards, owners and copies"),
     (".dump", "[TABLE...]", "write the database as SQL; --data-only, --preserve-rowids"),
-    (".headers", "on|off", "show the names of the columns in tables and CSV"),
+    (".echo", "on|off", "show each statement and command before its result"),
+    (".headers", "on|off", "show the names of the columns"),
     (".help", "", "show this help"),
-    (".import", "FILE TABLE", "load a CSV file; --skip N, --colsep CHAR, --ascii"),
+    (".import", "FILE TABLE", "load CSV, TSV or JSON; see .import --help"),
     (".indexes", "[TABLE]", "list the indexes of all tables, or of one"),
     (".layout", "", "show the owner (X) and copies (o) of each shard"),
-    (".mode", "MODE", "set the output format: table, json, csv, raw-csv or list"),
-    (".quit", "", "exit the shell (or press Ctrl-D)"),
-    (".read", "FILE", "run the SQL and dot commands in a file"),
+    (".mode", "MODE", "set the output format, such as table, line, json or csv"),
+    (".nullvalue", "TEXT", "show NULL as this text"),
+    (".once", "FILE", "write the next result to a file"),
+    (".output", "[FILE]", "write all results to a file, or to standard output again"),
+    (".pager", "on|off", "show long results in $PAGER (the default on a terminal)"),
+    (".print", "TEXT...", "show this text"),
+    (".quit", "[CODE]", "exit the shell (or type exit, or press Ctrl-D)"),
+    (".read", "FILE", "run the SQL and dot commands in a file; --encoding NAME"),
     (".schema", "[TABLE]", "show the CREATE statements of all tables, or of one"),
+    (".separator", "COL [ROW]", "set the separators of lists, CSV and .import"),
     (".servers", "", "list the cluster's servers and mark the one in use"),
     (".sync", "", "show the sync status of each copy of the database"),
-    (".tables", "", "list tables and views"),
+    (".tables", "[PATTERN]", "list tables and views"),
+    (".timeout", "MS", "wait this long for the write lock"),
     (".timer", "on|off", "show how long each statement takes"),
     (".use", "DB[/SHARD]", "switch to another database or shard"),
     (".version", "", "show the version of this shell"),
+    (".width", "N...", "set the least widths of columns; negative ones align right"),
+];
+
+/// Other names that `sqlite3` has for commands.
+const ALIASES: [(&str, &str); 3] =
+    [(".exit", ".quit"), (".fullschema", ".schema"), (".indices", ".indexes")];
+
+/// Switches of `sqlite3` that are always off here, which scripts set as a precaution.
+const ALWAYS_OFF: [&str; 7] =
+    [".binary", ".crlf", ".eqp", ".explain", ".scanstats", ".stats", ".trace"];
+
+/// Commands of `sqlite3` that have no meaning here, with what to use instead.
+const REPLACED: [(&[&str], &str); 5] = [
+    (&[".open"], ".use DATABASE"),
+    (&[".backup", ".save", ".clone"], "`quorate backup`"),
+    (&[".restore"], "`quorate restore`"),
+    (&[".excel"], "`quorate export --format xlsx`"),
+    (&[".shell", ".system", ".cd"], "the shell that starts this one"),
 ];
 
 /// SQL condition that excludes SQLite's and Quorate's internal tables, and those in which a virtual
@@ -43,28 +74,33 @@ const USER_OBJECTS: &str = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT 
 pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<String>, ShellError> {
     let words = split_words(line)?;
     let Some((command, rest)) = words.split_first() else { return Ok(Some(String::new())) };
-    let session = &mut *shell.session;
-    let output = match (resolve_command(command)?, rest) {
-        (".dump", arguments) => dump::run(session, arguments).map(|()| String::new())?,
-        (".import", arguments) => match (import::run(session, arguments)?, session.mode) {
-            (rows, OutputMode::Table) => format!("{} imported\n", row_count(rows)),
-            _ => String::new(),
-        },
-        (".read", [path]) => {
-            let file = File::open(path).map_err(|error| format!("cannot read {path}: {error}"))?;
-            let continues = shell.run_script(file).map_err(|error| error.in_file(path))?;
-            return Ok(continues.then(String::new));
+    if ALWAYS_OFF.contains(command) && matches!(rest, [state] if parse_switch(state) == Some(false))
+    {
+        return Ok(Some(String::new()));
+    }
+    let (command, session) = (resolve_command(command)?, &mut *shell.session);
+    if shell.settings.change(command, rest)? {
+        return Ok(Some(String::new()));
+    }
+    let output = match (command, rest) {
+        (".dump", arguments) => {
+            files::dump(session, shell.settings, arguments).map(|()| String::new())?
+        }
+        (".import", arguments) => files::import(session, shell.settings, arguments)?,
+        (".read", [path]) => return read(shell, path, TextEncoding::default()),
+        (".read", ["--encoding", name, path] | [path, "--encoding", name]) => {
+            return read(shell, path, TextEncoding::parse(name)?);
+        }
+        (".print", words) => unescaped(&words.join(" ")) + "\n",
+        (".timeout", [time]) if time.parse::<u32>().is_ok() => {
+            session.run(&format!("PRAGMA busy_timeout = {time}")).map(|_| String::new())?
         }
         (".databases", []) => cluster_tables::databases(&session.layout()),
         (".servers", []) => cluster_tables::servers(&session.layout(), session.node().as_deref()),
         (".layout", []) => cluster_tables::layout(&session.layout()),
         (".sync", []) => sync(session)?,
-        (".tables", []) => tables(session)?,
+        (".tables", [] | [_]) => tables(session, rest.first().unwrap_or(&"%"))?,
         (".indexes", [] | [_]) => indexes(session, rest.first().copied())?,
-        (".headers", [state @ ("on" | "off")]) => {
-            session.headers = *state == "on";
-            String::new()
-        }
         // Rails and Laravel pass these options of `sqlite3`.
         (".schema", [] | ["--nosys" | "--indent"]) => schema(session, None)?,
         (".schema", [name]) => schema(session, Some(name))?,
@@ -74,32 +110,36 @@ pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<Stri
             session.use_shard(database, shard)?;
             String::new()
         }
-        (".mode", []) => format!("{}\n", session.mode.name()),
-        (".mode", ["csv"]) if session.is_sqlite3 => {
-            session.mode = OutputMode::RawCsv;
-            String::new()
-        }
-        (".mode", [name]) => {
-            let modes = OutputMode::NAMES.join(", ");
-            session.mode = OutputMode::from_name(name)
-                .ok_or_else(|| format!("unknown mode '{name}'; expected one of {modes}"))?;
-            String::new()
-        }
-        (".timer", [state @ ("on" | "off")]) => {
-            session.timer = *state == "on";
-            String::new()
-        }
+        (".mode", []) => format!("{}\n", shell.settings.format.mode.name()),
         (".help", []) => help(),
         (".version", []) => format!("quorate {}\n", env!("CARGO_PKG_VERSION")),
-        (".quit", []) => return Ok(None),
+        (".quit", [] | ["0"]) => return Ok(None),
+        (".quit", [code]) if let Ok(code) = code.parse::<u8>() => {
+            session.roll_back();
+            std::process::exit(code.into())
+        }
         (command, _) => return Err(usage(command).into()),
     };
     Ok(Some(output))
 }
 
-/// Splits a command into words, which may be enclosed in single or double quotes.
+fn read(
+    shell: &mut Interpreter<'_>,
+    path: &str,
+    encoding: TextEncoding,
+) -> Result<Option<String>, ShellError> {
+    let input = Input::open(Path::new(path), encoding)?;
+    Ok(shell.run_script(&input).map_err(|error| error.in_file(path))?.then(String::new))
+}
+
+/// Splits a command into words, which may be enclosed in single or double quotes. A final semicolon
+/// is dropped, unless the command takes any text.
 fn split_words(line: &str) -> Result<Vec<&str>, String> {
-    let (mut words, mut rest) = (Vec::new(), line.trim().trim_end_matches(';').trim_end());
+    let (mut words, mut rest) = (Vec::new(), line.trim());
+    let command = resolve_command(rest.split_whitespace().next().unwrap_or_default());
+    if !matches!(command, Ok(".separator" | ".print" | ".nullvalue")) {
+        rest = rest.trim_end_matches(';').trim_end();
+    }
     while let Some(first) = rest.chars().next() {
         let (word, tail) = match first {
             '\'' | '"' => rest[1..].split_once(first).ok_or("a closing quote is missing")?,
@@ -117,10 +157,15 @@ fn resolve_command(input: &str) -> Result<&'static str, String> {
     if let Some(exact) = names().find(|name| *name == input) {
         return Ok(exact);
     }
+    if let Some((_, name)) = ALIASES.iter().find(|(alias, _)| *alias == input) {
+        return Ok(name);
+    }
+    if let Some((_, instead)) = REPLACED.iter().find(|(names, _)| names.contains(&input)) {
+        return Err(format!("this shell has no {input}; use {instead}"));
+    }
     let matches: Vec<&str> =
         names().filter(|name| input.len() > 1 && name.starts_with(input)).collect();
     match matches.as_slice() {
-        _ if input == ".exit" => Ok(".quit"),
         [one] => Ok(one),
         [] => Err(format!("unknown command '{input}'; see .help")),
         several => Err(format!("ambiguous command '{input}': could be {}", several.join(" or "))),
@@ -140,14 +185,16 @@ fn help() -> String {
     for (name, arguments, description) in COMMANDS {
         text += &format!("{:<22} {description}\n", format!("{name} {arguments}"));
     }
+    text += &format!("Modes: {}.\n", OutputMode::names().join(" "));
     text + "Any other input is SQL and ends with a semicolon. Outside BEGIN and COMMIT, each\n\
          statement is its own transaction. It is applied exactly once, even if a node fails.\n"
 }
 
-fn tables(session: &mut Session) -> Result<String, ShellError> {
+fn tables(session: &mut Session, pattern: &str) -> Result<String, ShellError> {
     let sql = format!(
-        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {USER_OBJECTS} ORDER \
-         BY name"
+        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {USER_OBJECTS} AND \
+         name LIKE {} ORDER BY name",
+        quoted(pattern, '\'')
     );
     let rows = session.run(&sql)?.rows;
 
@@ -208,11 +255,6 @@ fn first_column(row: &[Value]) -> String {
     printable(text_of(row, 0))
 }
 
-/// The text in a column of `row`, or an empty string if it has another type.
-pub(super) fn text_of(row: &[Value], column: usize) -> &str {
-    if let Some(Value::Text(text)) = row.get(column) { text } else { "" }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -222,7 +264,7 @@ mod tests {
         assert_eq!(resolve_command(".q"), Ok(".quit"));
         assert_eq!(resolve_command(".exit"), Ok(".quit"));
         assert_eq!(resolve_command(".sc"), Ok(".schema"));
-        assert!(resolve_command(".s").unwrap_err().contains(".schema or .servers or .sync"));
+        assert!(resolve_command(".s").unwrap_err().contains(".schema or .separator or .servers"));
         assert!(resolve_command(".").unwrap_err().contains(".help"));
         assert!(resolve_command(".nope").unwrap_err().contains("'.nope'"));
     }
@@ -233,6 +275,7 @@ mod tests {
             split_words(".import  'a b.csv' \"t's\";").unwrap(),
             [".import", "a b.csv", "t's"]
         );
+        assert_eq!(split_words(".separator ;").unwrap(), [".separator", ";"]);
         assert!(split_words(".read 'a").is_err());
     }
 

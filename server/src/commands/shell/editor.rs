@@ -9,7 +9,7 @@ use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
 use rustyline::history::FileHistory;
-use rustyline::validate::{ValidationContext, ValidationResult, Validator};
+use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
 use super::completion;
@@ -26,7 +26,7 @@ pub(super) enum Input {
     Text(String),
     /// Ctrl-C discarded the input.
     Interrupted,
-    /// The user ended the input with Ctrl-D.
+    /// The user ended the input with Ctrl-D or `exit`.
     Eof,
 }
 
@@ -64,23 +64,34 @@ impl LineEditor {
         }
     }
 
-    /// Reads one complete input.
+    /// Reads lines until they are a command or complete statements.
     pub(super) fn read(&mut self, prompt: &str) -> Result<Input, Failure> {
-        match self.editor.readline(prompt) {
-            Ok(text) => {
-                if !text.trim().is_empty() {
-                    let _ = self.editor.add_history_entry(text.trim_end());
-                    // Append immediately, so that concurrent or killed shells lose no history.
-                    if let Some(file) = &self.history {
-                        let _ = self.editor.append_history(file);
-                    }
+        let continuation = format!("{:>1$}", "...> ", prompt.chars().count());
+        let mut text = String::new();
+        loop {
+            match self.editor.readline(if text.is_empty() { prompt } else { &continuation }) {
+                Ok(line) => text += &line,
+                Err(ReadlineError::Eof) if text.is_empty() => return Ok(Input::Eof),
+                Err(ReadlineError::Interrupted | ReadlineError::Eof) => {
+                    return Ok(Input::Interrupted);
                 }
-                Ok(Input::Text(text))
+                Err(error) => return Err(terminal_error(error)),
             }
-            Err(ReadlineError::Interrupted) => Ok(Input::Interrupted),
-            Err(ReadlineError::Eof) => Ok(Input::Eof),
-            Err(error) => Err(terminal_error(error)),
+            match text.trim().trim_end_matches(';').to_ascii_lowercase().as_str() {
+                "exit" | "quit" | "\\q" => return Ok(Input::Eof),
+                "help" | "\\?" => return Ok(Input::Text(".help".to_owned())),
+                input if input.starts_with('.') || is_complete(&text) => break,
+                _ => text.push('\n'),
+            }
         }
+        if !text.trim().is_empty() {
+            let _ = self.editor.add_history_entry(text.trim_end());
+            // Append immediately, so that concurrent or killed shells lose no history.
+            if let Some(file) = &self.history {
+                let _ = self.editor.append_history(file);
+            }
+        }
+        Ok(Input::Text(text))
     }
 }
 
@@ -110,7 +121,7 @@ fn ensure_private(file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Provides completion and multi-line validation to the editor.
+/// Provides completion to the editor.
 #[derive(Default)]
 struct EditorHelper {
     names: CompletionNames,
@@ -118,6 +129,7 @@ struct EditorHelper {
 
 impl Helper for EditorHelper {}
 impl Highlighter for EditorHelper {}
+impl Validator for EditorHelper {}
 
 impl Hinter for EditorHelper {
     type Hint = String;
@@ -133,14 +145,6 @@ impl Completer for EditorHelper {
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
         Ok(completion::complete(&self.names, line.get(..pos).unwrap_or(line)))
-    }
-}
-
-impl Validator for EditorHelper {
-    fn validate(&self, ctx: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
-        let input = ctx.input();
-        let complete = input.trim_start().starts_with('.') || is_complete(input);
-        Ok(if complete { ValidationResult::Valid(None) } else { ValidationResult::Incomplete })
     }
 }
 

@@ -14,30 +14,30 @@ const TOKEN_ADVICE: &str = "An admin token is valid only on its node's host; a u
 /// A shell error: its message, and the [`Failure`] variant that sets the exit code if it ends a
 /// script.
 #[derive(Debug)]
-pub(super) struct ShellError {
-    pub(super) message: String,
+pub(crate) struct ShellError {
+    pub(crate) message: String,
     kind: fn(String) -> Failure,
     /// The index of the failed statement in its request, if the failure is due to one.
-    pub(super) statement: Option<usize>,
+    pub(crate) statement: Option<usize>,
     /// The statement or its result exceeded a size limit or the disk space.
-    pub(super) is_too_large: bool,
+    pub(crate) is_too_large: bool,
     /// The message already starts with a line number.
     has_line: bool,
 }
 
 impl ShellError {
     /// An error whose outcome is unknown.
-    pub(super) fn outcome_unknown(message: &str) -> Self {
+    pub(crate) fn outcome_unknown(message: &str) -> Self {
         Self { kind: Failure::OutcomeUnknown, ..message.to_owned().into() }
     }
 
     /// Prefixes the message with a line number of the input, unless it has one.
-    pub(super) fn on_line(self, line: usize) -> Self {
+    pub(crate) fn on_line(self, line: usize) -> Self {
         self.on_lines(line, line)
     }
 
     /// Like [`Self::on_line`], for an error that is somewhere in a range of lines.
-    pub(super) fn on_lines(self, first: usize, last: usize) -> Self {
+    pub(crate) fn on_lines(self, first: usize, last: usize) -> Self {
         let message = match (self.has_line, first == last) {
             (true, _) => return self,
             (false, true) => format!("line {first}: {}", self.message),
@@ -47,24 +47,34 @@ impl ShellError {
     }
 
     /// Prefixes the message with the file that its line number refers to.
-    pub(super) fn in_file(self, file: &str) -> Self {
+    pub(crate) fn in_file(self, file: &str) -> Self {
         Self { message: format!("{file}: {}", self.message), has_line: false, ..self }
     }
 
     /// Appends a sentence to the message.
-    pub(super) fn with_note(self, note: &str) -> Self {
+    pub(crate) fn with_note(self, note: &str) -> Self {
         Self { message: format!("{}. {note}", self.message), ..self }
     }
 
     /// Notes that the shell has ended the transaction, in place of advice to do so.
-    pub(super) fn rolled_back(mut self) -> Self {
-        if let Some(advice) = self.message.rfind(". No changes were made; send ROLLBACK") {
-            self.message.truncate(advice);
-        }
-        self.with_note("The transaction was rolled back")
+    pub(crate) fn rolled_back(self) -> Self {
+        self.ended("The transaction was rolled back")
     }
 
-    pub(super) fn into_failure(self) -> Failure {
+    /// Like [`Self::rolled_back`], with another note.
+    pub(crate) fn ended(mut self, note: &str) -> Self {
+        for advice in [". No changes were made; send ROLLBACK", ". Nothing was committed and the"] {
+            self.message.truncate(self.message.rfind(advice).unwrap_or(self.message.len()));
+        }
+        self.with_note(note)
+    }
+
+    /// Whether the statement has certainly not been applied.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!((self.kind)(String::new()), Failure::Refused(_))
+    }
+
+    pub(crate) fn into_failure(self) -> Failure {
         (self.kind)(self.message)
     }
 }
@@ -79,6 +89,12 @@ impl From<String> for ShellError {
             is_too_large: false,
             has_line: false,
         }
+    }
+}
+
+impl From<std::io::Error> for ShellError {
+    fn from(error: std::io::Error) -> Self {
+        error.to_string().into()
     }
 }
 

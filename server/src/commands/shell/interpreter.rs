@@ -1,6 +1,5 @@
 //! Runs statements, dot commands and scripts in a session, and prints their results.
 
-use std::fs::File;
 use std::time::Instant;
 
 use quorate_core::sql::Statement;
@@ -8,15 +7,21 @@ use quorate_core::sql::lexer::Tokens;
 
 use super::dot;
 use super::errors::ShellError;
-use super::output::{OutputMode, RowFormatter, query_plan, row_count};
+use super::load::load_script;
 use super::session::Session;
+use super::settings::Settings;
 use super::write_queue::{Write, WriteQueue};
+use crate::commands::input::{Input, Pass};
+use crate::commands::row_format::{OutputMode, RowFormatter, plain, query_plan, row_count};
 use crate::commands::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement};
 use crate::commands::script::statement::first_word;
-use crate::commands::script::{ScriptCommand, ScriptReader, input_bytes};
-use crate::output::print;
+use crate::commands::script::{ScriptCommand, ScriptReader, survey};
+use crate::hrana::StreamedRows;
 use crate::output::progress::Progress;
+use crate::output::terminal::printable;
 
+pub(super) const TRUNCATED_STATEMENT: &str =
+    "the input ends inside a statement, so it may be truncated";
 /// Maximum nesting of `.read`.
 const SCRIPT_DEPTH_MAX: usize = 25;
 /// First keywords of transaction control statements.
@@ -28,6 +33,7 @@ const WRITE_KEYWORDS: [&str; 4] = ["INSERT", "REPLACE", "UPDATE", "DELETE"];
 /// Runs the input of one source: the terminal, or a script.
 pub(super) struct Interpreter<'s> {
     pub(super) session: &'s mut Session,
+    pub(super) settings: &'s mut Settings,
     /// The number of scripts that are being read; 0 for the terminal.
     depth: usize,
     /// The line of the current statement in the script.
@@ -42,9 +48,10 @@ pub(super) struct Interpreter<'s> {
 
 impl<'s> Interpreter<'s> {
     /// An interpreter for the terminal.
-    pub(super) fn new(session: &'s mut Session) -> Self {
+    pub(super) fn new(session: &'s mut Session, settings: &'s mut Settings) -> Self {
         Self {
             session,
+            settings,
             depth: 0,
             line: 0,
             parser: DumpParser::default(),
@@ -54,52 +61,63 @@ impl<'s> Interpreter<'s> {
         }
     }
 
-    /// Runs a script until its first error, and returns whether the shell should continue. A
-    /// transaction that the script began and did not end is rolled back.
-    pub(super) fn run_script(&mut self, input: File) -> Result<bool, ShellError> {
+    /// An interpreter for the statements of `input`, all of which are in one transaction.
+    pub(super) fn for_dump(
+        session: &'s mut Session,
+        settings: &'s mut Settings,
+        input: &Input,
+    ) -> Self {
+        let (parser, progress) = (DumpParser::whole(), input.progress("running SQL"));
+        Self { depth: 1, parser, progress, ..Self::new(session, settings) }
+    }
+
+    /// Runs a script, and returns whether the shell should continue. A transaction that the script
+    /// began and did not end is rolled back.
+    pub(super) fn run_script(&mut self, input: &Input) -> Result<bool, ShellError> {
         if self.depth == SCRIPT_DEPTH_MAX {
             return Err(format!("scripts are nested more than {SCRIPT_DEPTH_MAX} deep").into());
         }
         let was_in_transaction = self.session.in_transaction();
+        if !was_in_transaction
+            && self.settings.bail
+            && let Some(kind) = survey::bare_dump(input)
+        {
+            return load_script(self.session, self.settings, input, kind).map(|_| true);
+        }
         let mut script = Interpreter {
             depth: self.depth + 1,
-            progress: Progress::new("running SQL", input_bytes(&input)),
-            ..Interpreter::new(self.session)
+            progress: input.progress("running SQL"),
+            ..Interpreter::new(self.session, self.settings)
         };
-        let result = script.run_items(ScriptReader::new(input));
+        let result = script.run_items(input);
         let line = script.line;
         drop(script);
         if was_in_transaction || !self.session.in_transaction() {
             return result;
         }
         self.session.roll_back();
-        let error = result.err().unwrap_or_else(|| {
-            format!("the input ends at line {line} without COMMIT, so it may be truncated").into()
-        });
-        Err(error.rolled_back())
+        Err(result.err().unwrap_or_else(|| without_commit(line)).rolled_back())
     }
 
-    fn run_items(&mut self, mut reader: ScriptReader<File>) -> Result<bool, ShellError> {
-        loop {
-            if reader.is_drained() {
-                self.queue.flush(self.session)?;
+    fn run_items(&mut self, input: &Input) -> Result<bool, ShellError> {
+        let (mut reader, mut failures) = (ScriptReader::new(input, Pass::Last)?, 0);
+        let continues = loop {
+            if reader.is_drained() && input.is_drained() {
+                self.flush()?;
             }
             let item = reader.next_item();
             let Ok(Some(item)) = item else {
-                self.queue.flush(self.session)?;
+                self.flush()?;
                 // An unfinished dump may lack the shadow tables.
                 if !self.parser.in_dump() {
                     self.declare_virtual_tables()?;
                 }
-                return Ok(item.map(|_| true)?);
+                break item.map(|_| true)?;
             };
-            self.line = item.line;
-            self.progress.set_position(reader.bytes_read());
+            self.begin_item(item.line, input);
             let result = match item.command {
                 ScriptCommand::Unterminated(_) if self.parser.in_dump() => {
-                    Err("the input ends inside a statement, so it may be truncated"
-                        .to_owned()
-                        .into())
+                    Err(TRUNCATED_STATEMENT.to_owned().into())
                 }
                 ScriptCommand::Sql(sql) | ScriptCommand::Unterminated(sql) => {
                     self.statement(&sql).map(|()| true)
@@ -109,30 +127,75 @@ impl<'s> Interpreter<'s> {
             if let Some(notice) = self.session.failover_notice() {
                 self.progress.suspend(|| eprintln!("quorate: {notice}"));
             }
-            if !result.map_err(|error| error.on_line(item.line))? {
-                return self.queue.flush(self.session).map(|()| false);
+            match result.map_err(|error| error.on_line(item.line)) {
+                Ok(true) => {}
+                Ok(false) => break self.flush().map(|()| false)?,
+                Err(error)
+                    if self.settings.bail || self.parser.in_dump() || !error.is_refusal() =>
+                {
+                    return Err(error);
+                }
+                Err(error) => {
+                    failures += 1;
+                    self.progress.suspend(|| eprintln!("quorate: {}", printable(&error.message)));
+                }
             }
+        };
+        match failures {
+            0 => Ok(continues),
+            _ => Err(format!("{failures} of the script's statements and commands failed").into()),
         }
+    }
+
+    /// Notes the place in a script of the next statement or command.
+    pub(super) fn begin_item(&mut self, line: usize, input: &Input) {
+        self.line = line;
+        self.progress.set_position(input.position());
+    }
+
+    /// Runs the queued writes.
+    pub(super) fn flush(&mut self) -> Result<(), ShellError> {
+        self.queue.flush(self.session)
     }
 
     /// Runs a dot command and returns whether the shell should continue.
     pub(super) fn command(&mut self, line: &str) -> Result<bool, ShellError> {
-        self.queue.flush(self.session)?;
+        self.flush()?;
         // The command may show progress of its own.
         self.progress.clear();
-        let Some(output) = dot::run(self, line)? else { return Ok(false) };
-        self.show(&output)?;
-        Ok(true)
+        self.as_result(line, |shell| match dot::run(shell, line)? {
+            Some(output) => Ok(shell.show(&output).map(|()| true)?),
+            None => Ok(false),
+        })
     }
 
     /// Runs a statement and prints its result. In a script's transaction, a write prints nothing
     /// and may only be queued.
     pub(super) fn statement(&mut self, sql: &str) -> Result<(), ShellError> {
+        self.as_result(sql, |shell| shell.run_statement(sql))
+    }
+
+    /// Runs `work`, whose output is the result of the statement or command `input`.
+    fn as_result<T>(
+        &mut self,
+        input: &str,
+        work: impl FnOnce(&mut Self) -> Result<T, ShellError>,
+    ) -> Result<T, ShellError> {
+        if self.settings.echo {
+            self.show(&format!("{input}\n"))?;
+        }
+        let result = work(self);
+        self.settings.destination.end_result()?;
+        result
+    }
+
+    fn run_statement(&mut self, sql: &str) -> Result<(), ShellError> {
         let in_transaction = self.session.in_transaction();
         if !in_transaction {
             self.declarations.clear();
         }
-        let is_quiet = self.depth > 0 && self.session.is_writing() && !self.session.timer;
+        let Settings { bail, changes, timer, .. } = *self.settings;
+        let is_quiet = self.depth > 0 && self.session.is_writing() && !timer && !changes;
         let statement = match self.parser.classify(sql) {
             DumpStatement::Insert(insert) if is_quiet && self.parser.in_dump() => {
                 return self.queue.push(self.session, self.line, Write::Mergeable(insert));
@@ -145,20 +208,22 @@ impl<'s> Interpreter<'s> {
                 return Ok(());
             }
             DumpStatement::ClearSequences => {
-                self.queue.flush(self.session)?;
+                self.flush()?;
                 CREATE_SEQUENCES.iter().try_for_each(|sql| self.session.run(sql).map(|_| ()))?;
                 Statement::new(sql)
             }
             _ => Statement::new(sql),
         };
         let keyword = first_word(sql);
+        // An error empties the queue, so a script that goes on after errors cannot use it.
         if is_quiet
+            && bail
             && WRITE_KEYWORDS.contains(&keyword.as_str())
             && !Tokens(&statement.sql).any(|token| token.is("returning"))
         {
             return self.queue.push(self.session, self.line, Write::Single(statement));
         }
-        self.queue.flush(self.session)?;
+        self.flush()?;
         let controls_transaction = TRANSACTION_KEYWORDS.contains(&keyword.as_str());
         match keyword.as_str() {
             "ROLLBACK" => self.declarations.clear(),
@@ -168,36 +233,46 @@ impl<'s> Interpreter<'s> {
         let began = Instant::now();
         let mut result = self.session.start(statement)?;
         let elapsed = began.elapsed();
-        let is_plan =
-            keyword == "EXPLAIN" && result.head.columns.iter().any(|it| it.name == "detail");
-        if is_plan && self.session.mode == OutputMode::Table {
-            while let Some(batch) = self.session.next_batch(&mut result)? {
-                self.show(&query_plan(&batch))?;
-            }
-        } else if !result.head.columns.is_empty() {
-            let mut formatter =
-                RowFormatter::new(self.session.mode, self.session.headers, &result.head.columns);
-            while let Some(batch) = self.session.next_batch(&mut result)? {
-                self.show(&formatter.rows(&batch))?;
-            }
-            if let Some(notice) = formatter.notice() {
-                eprintln!("quorate: warning: {notice}");
-            }
-            self.show(&formatter.finish())?;
-        } else if self.session.mode == OutputMode::Table
+        if !result.head.columns.is_empty() {
+            self.show_rows(&mut result, keyword == "EXPLAIN")?;
+        } else if self.settings.format.mode == OutputMode::Table
             && !(is_quiet || controls_transaction || keyword == "PRAGMA")
         {
             self.show(&format!("{} affected\n", row_count(result.head.affected)))?;
         }
-        if self.session.timer {
+        if changes {
+            let counts = self.session.run("SELECT changes(), total_changes()")?.rows.concat();
+            if let [last, total] = &counts[..] {
+                self.show(&format!(
+                    "changes: {}   total_changes: {}\n",
+                    plain(last),
+                    plain(total)
+                ))?;
+            }
+        }
+        if timer {
             self.show(&format!("took {:.1} ms\n", elapsed.as_secs_f64() * 1_000.0))?;
         }
         Ok(())
     }
 
+    fn show_rows(&mut self, result: &mut StreamedRows, is_explain: bool) -> Result<(), ShellError> {
+        let names = Vec::from_iter(result.head.columns.iter().map(|column| column.name.clone()));
+        let is_plan = is_explain
+            && self.settings.format.mode == OutputMode::Table
+            && names.iter().any(|name| name == "detail");
+        let mut formatter = RowFormatter::new(&self.settings.format, names);
+        while !self.settings.destination.is_closed()
+            && let Some(batch) = self.session.next_batch(result)?
+        {
+            self.show(&if is_plan { query_plan(&batch) } else { formatter.rows(&batch) })?;
+        }
+        Ok(if is_plan { Ok(()) } else { self.show(&formatter.finish()) }?)
+    }
+
     /// Runs the queued writes, then the postponed declarations.
-    fn declare_virtual_tables(&mut self) -> Result<(), ShellError> {
-        self.queue.flush(self.session)?;
+    pub(super) fn declare_virtual_tables(&mut self) -> Result<(), ShellError> {
+        self.flush()?;
         while !self.declarations.is_empty() {
             let (line, sql) = self.declarations.remove(0);
             let locate = |error: ShellError| if line > 0 { error.on_line(line) } else { error };
@@ -206,7 +281,12 @@ impl<'s> Interpreter<'s> {
         Ok(())
     }
 
-    fn show(&self, text: &str) -> Result<(), String> {
-        self.progress.suspend(|| print(text)).map_err(|failure| failure.to_string())
+    fn show(&mut self, text: &str) -> Result<(), String> {
+        self.progress.suspend(|| self.settings.destination.write(text))
     }
+}
+
+/// The error for a script that ends at `line` inside a transaction.
+pub(super) fn without_commit(line: usize) -> ShellError {
+    format!("the input ends at line {line} without COMMIT, so it may be truncated").into()
 }

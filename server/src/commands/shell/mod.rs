@@ -3,18 +3,20 @@
 mod cluster_tables;
 mod completion;
 pub(super) mod connect;
+mod destination;
 mod dot;
-mod dump;
 mod editor;
-mod errors;
-mod import;
+pub(super) mod errors;
+mod files;
 mod interpreter;
-mod output;
+mod load;
 mod server_tracker;
-mod session;
+pub(super) mod session;
+mod settings;
 pub(crate) mod sqlite3;
 mod write_queue;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -25,10 +27,13 @@ use self::editor::{Input, LineEditor};
 use self::errors::ShellError;
 pub(crate) use self::errors::{connect_failure, describe_client_error};
 use self::interpreter::Interpreter;
-use self::output::OutputMode;
+pub(super) use self::load::load_script;
 pub(crate) use self::server_tracker::ServerTracker;
 use self::session::Session;
-use super::script::{standard_input, statement};
+pub(super) use self::settings::Settings;
+use super::input::{self, TextEncoding};
+use super::row_format::FormatArgs;
+use super::script::statement;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::terminal;
@@ -46,8 +51,7 @@ Examples:
   quorate shell demo                              connect to the node on this machine
   quorate shell --url quorate://db1,db2/demo      connect to any server; token in QUORATE_TOKEN
   quorate shell demo < tables.sql                 run a script, stopping at the first error
-  echo .dump | quorate shell demo > demo.sql      export the database as SQL
-  echo 'SELECT * FROM t;' | quorate shell demo --mode csv
+  echo 'SELECT * FROM t;' | quorate shell demo --csv
 
 If its node fails, the shell fails over to another; each statement is applied exactly once. With
 --data it uses the node's admin token, which the cluster's nodes on this machine accept. To fail
@@ -57,23 +61,33 @@ pub(crate) struct Shell {
     database: Option<String>,
     #[command(flatten)]
     target: Target,
-    /// Output format for results
-    #[arg(long, value_enum, default_value_t = OutputMode::Table)]
-    mode: OutputMode,
+    #[command(flatten)]
+    format: FormatArgs,
+    /// Encoding of a script without a byte order mark, such as windows-1252 [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = TextEncoding::parse)]
+    encoding: Option<TextEncoding>,
 }
 
 pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
-    // The client keeps running in the background while the user types.
-    let runtime = terminal::runtime()?;
-    let connected = runtime.block_on(connect::connect(args.database.as_deref(), &args.target))?;
-    run_input(Session::new(runtime, connected, args.mode)?)
+    let session = Session::connect(args.database.as_deref(), &args.target)?;
+    run_input(session, Settings::new(args.format.format()), args.encoding.unwrap_or_default())
 }
 
 /// Runs the input of the terminal, or else the script on standard input.
-fn run_input(mut session: Session) -> Result<(), Failure> {
-    let result = match terminal::is_interactive() {
-        true => session.catch_interrupts().and_then(|()| interactive(&mut session)),
-        false => run_standard_input(&mut session),
+fn run_input(
+    mut session: Session,
+    mut settings: Settings,
+    encoding: TextEncoding,
+) -> Result<(), Failure> {
+    settings.destination.uses_pager = terminal::is_interactive();
+    let mut shell = Interpreter::new(&mut session, &mut settings);
+    let result = if terminal::is_interactive() {
+        interactive(shell)
+    } else {
+        let input = input::Input::open(Path::new("-"), encoding).map_err(Failure::Usage)?;
+        let result = shell.run_script(&input);
+        drop(shell);
+        result.map(drop).map_err(ShellError::into_failure)
     };
     if session.in_transaction() {
         session.roll_back();
@@ -82,19 +96,13 @@ fn run_input(mut session: Session) -> Result<(), Failure> {
     result
 }
 
-fn run_standard_input(session: &mut Session) -> Result<(), Failure> {
-    let input = standard_input()
-        .map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
-    Interpreter::new(session).run_script(input).map(|_| ()).map_err(ShellError::into_failure)
-}
-
-fn interactive(session: &mut Session) -> Result<(), Failure> {
-    let mut shell = Interpreter::new(session);
+fn interactive(mut shell: Interpreter<'_>) -> Result<(), Failure> {
     let (mut editor, warning) = LineEditor::new()?;
     println!("quorate {}; .help for help, .quit or Ctrl-D to exit", env!("CARGO_PKG_VERSION"));
     if let Some(warning) = warning {
         println!("{warning}");
     }
+    shell.session.catch_interrupts()?;
     let mut names_loaded_at: Option<Instant> = None;
     loop {
         if let Some(notice) = shell.session.failover_notice() {
@@ -109,6 +117,8 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
             Input::Interrupted => continue,
             Input::Eof => return Ok(()),
         };
+        // This also forgets a Ctrl-C that was meant for the pager.
+        shell.session.catch_interrupts()?;
         let trimmed = text.trim();
         if trimmed.starts_with('.') {
             let changes_names = [".u", ".r", ".i"].iter().any(|start| trimmed.starts_with(start));

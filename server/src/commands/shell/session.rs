@@ -8,18 +8,19 @@ use quorate_client::{self as client, Client};
 use quorate_core::client::{Layout, LayoutShard};
 use quorate_core::configuration::MAIN;
 use quorate_core::sql::{Rows, Statement, Value};
+use quorate_io::sqlite::is_query;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind};
 
-use super::connect::ShellConnection;
+use super::connect::{self, ShellConnection};
 use super::errors::ShellError;
-use super::output::OutputMode;
 use super::server_tracker::ServerTracker;
+use crate::cli::Target;
 use crate::commands::script::statement::first_word;
 use crate::commands::signals;
 use crate::exit::Failure;
 use crate::hrana::{EmbeddedStream, StreamError, StreamedRows};
-use crate::output::terminal::printable;
+use crate::output::terminal::{self, printable};
 use crate::proxy::ProxyCaller;
 
 /// Timeout for the first layout.
@@ -27,8 +28,8 @@ const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A notice is printed if a statement takes longer than this.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// A shell's connection and settings.
-pub(super) struct Session {
+/// The connection of the shell, an import or an export.
+pub(crate) struct Session {
     runtime: Runtime,
     client: Client,
     caller: ProxyCaller,
@@ -39,22 +40,21 @@ pub(super) struct Session {
     /// The current database, if one is selected.
     database: Option<String>,
     shard: Option<String>,
-    pub(super) mode: OutputMode,
-    /// Whether the caller expects the exact CSV of `sqlite3` from `.mode csv`.
-    pub(super) is_sqlite3: bool,
-    pub(super) timer: bool,
-    pub(super) headers: bool,
     /// If set, Ctrl-C interrupts the running statement instead of exiting.
     interrupts: Option<Signal>,
     tracker: ServerTracker,
 }
 
 impl Session {
-    pub(super) fn new(
-        runtime: Runtime,
-        connected: ShellConnection,
-        mode: OutputMode,
-    ) -> Result<Self, Failure> {
+    /// Connects to `DB` or `DB/SHARD`, or else to the database in the URL.
+    pub(crate) fn connect(database: Option<&str>, target: &Target) -> Result<Self, Failure> {
+        // The client keeps running in the background while the user types.
+        let runtime = terminal::runtime()?;
+        let connected = runtime.block_on(connect::connect(database, target))?;
+        Self::new(runtime, connected)
+    }
+
+    pub(super) fn new(runtime: Runtime, connected: ShellConnection) -> Result<Self, Failure> {
         let ShellConnection { client, options, database, shard, data } = connected;
         let caller = ProxyCaller::standalone(options, client.clone()).map_err(Failure::refused)?;
         let mut watch = client.watch();
@@ -69,10 +69,6 @@ impl Session {
             data,
             database: None,
             shard: None,
-            mode,
-            is_sqlite3: false,
-            timer: false,
-            headers: true,
             interrupts: None,
             tracker,
         };
@@ -159,17 +155,17 @@ impl Session {
     }
 
     /// Whether a transaction has begun and the user has not ended it, even if it is lost.
-    pub(super) fn in_transaction(&self) -> bool {
+    pub(crate) fn in_transaction(&self) -> bool {
         self.stream.as_ref().is_some_and(EmbeddedStream::in_transaction)
     }
 
     /// Whether a write transaction is open at the owner.
-    pub(super) fn is_writing(&self) -> bool {
+    pub(crate) fn is_writing(&self) -> bool {
         self.stream.as_ref().is_some_and(EmbeddedStream::is_writing)
     }
 
     /// Runs a statement without parameters, and returns all its rows.
-    pub(super) fn run(&mut self, sql: &str) -> Result<Rows, ShellError> {
+    pub(crate) fn run(&mut self, sql: &str) -> Result<Rows, ShellError> {
         let (mut result, mut rows) = (self.start(Statement::new(sql))?, Vec::new());
         while let Some(batch) = self.next_batch(&mut result)? {
             rows.extend(batch);
@@ -178,25 +174,76 @@ impl Session {
     }
 
     /// Runs a statement. Its rows are fetched by [`Self::next_batch`].
-    pub(super) fn start(&mut self, statement: Statement) -> Result<StreamedRows, ShellError> {
+    pub(crate) fn start(&mut self, statement: Statement) -> Result<StreamedRows, ShellError> {
         let ends_transaction = matches!(&*first_word(&statement.sql), "COMMIT" | "END" | "RELEASE");
-        let may_commit = ends_transaction || !self.in_transaction();
+        let may_commit = ends_transaction || !self.in_transaction() && !is_query(&statement.sql);
         self.call(may_commit, async |stream| stream.execute(statement).await)
     }
 
-    /// Runs statements that change rows, in one request, until one fails. Requires
-    /// [`Self::is_writing`].
-    pub(super) fn run_all(&mut self, statements: Vec<Statement>) -> Result<(), ShellError> {
+    /// Runs statements that change rows, in one request, until one fails, and returns the number
+    /// of changed rows. Requires [`Self::is_writing`].
+    pub(crate) fn run_all(&mut self, statements: Vec<Statement>) -> Result<u64, ShellError> {
         self.call(false, async |stream| stream.execute_all(statements).await)
     }
 
     /// Returns further rows of a result, or `None` at its end.
-    pub(super) fn next_batch(
+    pub(crate) fn next_batch(
         &mut self,
         result: &mut StreamedRows,
     ) -> Result<Option<Vec<Vec<Value>>>, ShellError> {
         let batch = self.call(false, async |_| result.next_batch().await)?;
         Ok(Some(batch).filter(|batch| !batch.is_empty()))
+    }
+
+    /// Whether this connection enforces foreign keys.
+    pub(crate) fn foreign_keys(&mut self) -> Result<bool, ShellError> {
+        Ok(self.run("PRAGMA foreign_keys")?.rows == [[Value::Integer(1)]])
+    }
+
+    /// Leaves the connection with its database's default, unless that differs.
+    pub(super) fn set_foreign_keys(&mut self, on: bool) -> Result<(), ShellError> {
+        if self.foreign_keys()? != on {
+            self.run(&format!("PRAGMA foreign_keys = {on}"))?;
+        }
+        Ok(())
+    }
+
+    /// Runs an import so that it changes everything or nothing, also inside a transaction.
+    pub(crate) fn atomically<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, ShellError>,
+    ) -> Result<T, ShellError> {
+        let unchanged = |error: ShellError| error.ended("Nothing was imported");
+        if self.in_transaction() {
+            self.run("SAVEPOINT import")?;
+            let result = work(self).map_err(|error| error.with_note("Nothing was imported"));
+            if result.is_ok() || self.run("ROLLBACK TO import").is_ok() {
+                self.run("RELEASE import")?;
+            }
+            return result;
+        }
+        // Unlike `BEGIN IMMEDIATE`, this takes the lock whatever the database's settings are.
+        self.run("BEGIN EXCLUSIVE")?;
+        let result = work(self).map_err(unchanged).and_then(|value| match self.run("COMMIT") {
+            Err(error) if error.is_refusal() => Err(unchanged(error)),
+            result => result.map(|_| value),
+        });
+        self.roll_back();
+        result
+    }
+
+    /// Runs `work` on one state of the database: that of the open transaction, if there is one.
+    pub(crate) fn on_snapshot<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, ShellError>,
+    ) -> Result<T, ShellError> {
+        if self.in_transaction() {
+            return work(self);
+        }
+        self.run("BEGIN READONLY")?;
+        let result = work(self);
+        self.roll_back();
+        result
     }
 
     /// Rolls back the current transaction, if any.

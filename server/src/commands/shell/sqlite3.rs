@@ -12,8 +12,10 @@ use quorate_client::pointer_file::{PointerFile, Target};
 use super::connect::ShellConnection;
 use super::errors::{ShellError, connect_failure};
 use super::interpreter::Interpreter;
-use super::output::OutputMode;
 use super::session::Session;
+use super::settings::Settings;
+use crate::commands::input::TextEncoding;
+use crate::commands::row_format::{OutputMode, RowFormat};
 use crate::commands::run::programs;
 use crate::commands::script::statement;
 use crate::exit::Failure;
@@ -52,17 +54,19 @@ pub(crate) fn run(arguments: &[OsString]) -> Result<(), Failure> {
     let client = client.map_err(|error| connect_failure(&error))?;
     let connected =
         ShellConnection { client, options, database: Some(database), shard, data: None };
-    let mut session = Session::new(runtime, connected, mode)?;
-    (session.headers, session.is_sqlite3) = (headers, true);
+    let mut session = Session::new(runtime, connected)?;
+    let mut settings = Settings::new(RowFormat { mode, headers, ..RowFormat::default() });
+    settings.is_sqlite3 = true;
     for pragma in
         ["foreign_keys = OFF"].into_iter().chain(is_read_only.then_some("query_only = ON"))
     {
         session.run(&format!("PRAGMA {pragma}")).map_err(ShellError::into_failure)?;
     }
     if operands.len() == 1 {
-        return super::run_input(session);
+        // `sqlite3` stores the bytes of a script as they are.
+        return super::run_input(session, settings, TextEncoding::Raw);
     }
-    let result = run_operands(Interpreter::new(&mut session), &operands[1..]);
+    let result = run_operands(Interpreter::new(&mut session, &mut settings), &operands[1..]);
     session.roll_back();
     result.map_err(ShellError::into_failure)
 }

@@ -1,14 +1,16 @@
 //! `quorate sql`: runs one transaction through the HTTP API of a node.
 
-mod tables;
+mod results;
 
 use std::io::{self, BufReader};
 
 use clap::Args;
 use quorate_io::sqlite::is_query;
+use serde::de::DeserializeSeed as _;
 use serde_json::Value;
 
-use self::tables::PrintedResult;
+use self::results::Printer;
+use super::row_format::FormatArgs;
 use super::script::statement::split;
 use crate::api::sql::{ConsistencyBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
 use crate::api_client::Client;
@@ -22,7 +24,7 @@ use crate::output::{print, print_json};
 Examples:
   quorate sql demo \"CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)\"
   quorate sql demo \"INSERT INTO t (name) VALUES (?)\" --arg Ada
-  quorate sql demo/client_usa \"SELECT * FROM t\" --json
+  quorate sql demo/client_usa \"SELECT * FROM t\" --csv
   quorate sql demo \"CREATE INDEX by_name ON t (name)\"
 
 Several statements, in one argument or in many, run as one transaction. If all of them are
@@ -54,8 +56,11 @@ pub(crate) struct Sql {
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
         value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: u64,
-    /// Print JSON
-    #[arg(long)]
+    #[command(flatten)]
+    format: FormatArgs,
+    /// Print the response of the HTTP API, with counts and the consistency token. For the rows
+    /// alone, use --mode json
+    #[arg(long, conflicts_with_all = ["mode", "csv", "no_header"])]
     json: bool,
     #[command(flatten)]
     target: Target,
@@ -100,8 +105,10 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     let is_streamed = response.content_length().is_none();
     let mut response = BufReader::new(response.into_reader());
     if !args.json {
-        let printed = serde_json::from_reader::<_, SqlResponse<PrintedResult>>(response);
-        return printed.map(|_| ()).map_err(incomplete_output);
+        let mut json = serde_json::Deserializer::from_reader(response);
+        return Printer::new(&args.format.format())
+            .deserialize(&mut json)
+            .map_err(incomplete_output);
     }
     if is_streamed {
         // Indenting would need the whole result in memory.
