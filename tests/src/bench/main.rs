@@ -50,6 +50,10 @@ enum Command {
     ///
     /// Needs the Debian package postgresql.
     Library(postgres::library::Options),
+    /// `quorate import` and `export` of CSV compared with PostgreSQL's COPY
+    ///
+    /// Needs the Debian packages postgresql and time.
+    Import(postgres::import::Options),
     /// The same workloads on this build and on others, in short alternating turns
     Builds(postgres::builds::Options),
     /// The training workload for profile-guided optimization, which takes about a minute
@@ -118,6 +122,7 @@ fn main() {
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Postgres(options) => postgres::run(&options),
         Command::Library(options) => postgres::library::run(&options),
+        Command::Import(options) => in_lab(|lab| postgres::import::run(lab, &options)),
         Command::Builds(options) => postgres::builds::run(&options),
         Command::Train => in_lab(postgres::train::run),
         Command::Feed(options) => postgres::feed::run(&options),

@@ -6,6 +6,7 @@ pub(crate) mod builds;
 mod chart;
 pub(crate) mod feed;
 mod hrana;
+pub(crate) mod import;
 pub(crate) mod library;
 mod measurement;
 mod pgbench;

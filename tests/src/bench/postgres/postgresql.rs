@@ -162,6 +162,11 @@ impl<'a> Cluster<'a> {
         eventually("PostgreSQL accepts connections", TIMEOUT, || self.psql(port, "SELECT 1"));
     }
 
+    /// Runs SQL or a command of `psql` at the primary.
+    pub(super) fn run(&self, sql: &str) -> String {
+        self.psql(PORTS[0], sql).expect(sql)
+    }
+
     fn psql(&self, port: u16, sql: &str) -> Result<String, String> {
         let args = ["--no-psqlrc", "--no-align", "--tuples-only", "--command", sql];
         output(command(self.lab, "psql", port).args(args))
