@@ -68,6 +68,7 @@ impl Namespace {
         if !self.isolated {
             return work();
         }
+        #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
         let file = File::open(Path::new("/run/netns").join(&self.name)).expect("the namespace");
         std::thread::scope(|scope| {
             let thread = scope.spawn(move || {

@@ -441,9 +441,8 @@ fn background_scrub_mostly_sleeps_and_gives_the_same_hash() {
     let (sender, results) = std::sync::mpsc::channel();
     let started = Instant::now();
     let done = move |hash| {
-        let statistics = fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-        let on_cpu = statistics.split(' ').next().unwrap().parse().unwrap();
-        sender.send((hash, Duration::from_nanos(on_cpu))).unwrap();
+        let on_cpu = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+        sender.send((hash, Duration::try_from(on_cpu).unwrap())).unwrap();
     };
     let view = copies.owner.view().unwrap();
     let _task = HashTask::start(view, Pace::Background, "scrub".into(), done).unwrap();

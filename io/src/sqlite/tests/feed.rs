@@ -439,6 +439,7 @@ fn large_transaction_resumes_after_any_of_its_events() {
         let rest = read_events(&mut Cursor::new(Start::After(position)), &copies.owner).unwrap();
         assert!(rest == events[index + 1..], "after event {index}");
     }
+    #[cfg(target_os = "linux")]
     assert_eq!(copies.spool_files(), 0);
     copies.finish();
 }

@@ -46,6 +46,7 @@ impl Copies {
     }
 
     /// The number of unlinked files that this process has open in the copies' directory.
+    #[cfg(target_os = "linux")]
     pub(super) fn spool_files(&self) -> usize {
         let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         open.filter_map(|fd| std::fs::read_link(fd.path()).ok())
@@ -74,6 +75,7 @@ fn bulk_changes_and_table_rebuilds_replicate() {
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
     copies.run_large(&["INSERT INTO ft SELECT body FROM notes WHERE id < 500"]);
     assert_eq!(query(&copies.follower, "SELECT sum(length(body)) FROM notes"), [[int(404_000)]]);
+    #[cfg(target_os = "linux")]
     assert_eq!(copies.spool_files(), 0);
     copies.finish();
 }
@@ -104,6 +106,7 @@ fn savepoints_truncate_the_spool() {
     assert_eq!(copies.try_step(&undone).outcome.error(), None);
     assert_eq!(copies.try_step(&[&failing]).outcome.result.unwrap_err().kind, Constraint);
     assert_eq!(copies.try_step(&[&rows]).outcome.error(), None);
+    #[cfg(target_os = "linux")]
     assert_eq!(copies.spool_files(), 1);
     let executed = copies.owner.finish().unwrap();
     copies.replicate_chunks(executed);
@@ -154,11 +157,13 @@ fn failed_transaction_leaves_neither_spool_nor_wal() {
         .batch(&[transaction(&["INSERT INTO notes VALUES(0, '')"]), transaction(&[&endless])]);
     assert_eq!(outcomes.len(), 1, "the large transaction waits for a batch of its own");
     copies.rejects(&[&endless], TooLarge, "--max-transaction-size");
+    #[cfg(target_os = "linux")]
     assert_eq!(copies.spool_files(), 0);
     assert_eq!(with_suffix(copies.owner.path(), "-wal").metadata().unwrap().len(), 0);
     copies.begin();
     assert_eq!(copies.try_step(&[&fill("notes", "i, zeroblob(1000)", 100)]).outcome.error(), None);
     copies.owner.rollback().unwrap();
+    #[cfg(target_os = "linux")]
     assert_eq!(copies.spool_files(), 0);
     copies.finish();
 }

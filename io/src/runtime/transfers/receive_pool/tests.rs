@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use nix::sys::stat::Mode;
 use quorate_core::Term;
 use quorate_core::transfer::ChunkLayout;
-use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::*;
@@ -23,7 +23,7 @@ fn blocking_upload(dir: &Path, log: LogId, upload: u64) -> std::path::PathBuf {
     let dir = dir.join(format!("shards/{}/upload-{upload}", log.0));
     fs::create_dir_all(&dir).unwrap();
     let path = dir.join("copy.sqlite");
-    mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+    nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).unwrap();
     path
 }
 
