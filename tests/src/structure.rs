@@ -96,6 +96,15 @@ fn the_lifecycle_names_no_command_of_its_host() {
     }
 }
 
+/// On macOS, `fsync` leaves the data in the drive's cache. `File::sync_all` and `File::sync_data` flush it.
+#[test]
+fn every_sync_flushes_the_drive_on_macos() {
+    let weak = regex_lite::Regex::new(r"\bf(data)?sync\(|SQLITE_SYNC_NORMAL").unwrap();
+    for (path, text) in ["io", "server"].into_iter().flat_map(rust_files) {
+        assert_eq!(weak.find(&text).map(|it| it.as_str()), None, "{}", path.display());
+    }
+}
+
 #[test]
 fn no_filter_stands_for_a_condition() {
     let filter = regex_lite::Regex::new(r"\.filter\(\s*(move )?\|_\|").unwrap();

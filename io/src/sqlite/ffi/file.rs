@@ -44,14 +44,14 @@ pub(crate) fn data_version(conn: &Connection) -> rusqlite::Result<u32> {
     Ok(version)
 }
 
-/// Syncs the database file.
+/// Syncs the database file. On macOS, only `SQLITE_SYNC_FULL` also flushes the drive's cache.
 pub(crate) fn sync(conn: &Connection) -> rusqlite::Result<()> {
     let file = main_file(conn).map_err(error)?;
     // SAFETY: `file` is valid while `conn` is borrowed; see `main_file`.
     let sync = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xSync);
     let sync = sync.ok_or(ffi::SQLITE_CANTOPEN).map_err(error)?;
     // SAFETY: this is the file's own method, and no other thread uses `conn`, which is not `Sync`.
-    check(unsafe { sync(file, ffi::SQLITE_SYNC_NORMAL) })
+    check(unsafe { sync(file, ffi::SQLITE_SYNC_FULL) })
 }
 
 /// Fills `into` from the database file at offset `at`, or returns SQLite's error code.

@@ -167,11 +167,16 @@ pub(crate) fn checkpoint_all(path: &Path) -> Result<bool, Fault> {
     busy.map(|busy| busy == 0).map_err(fault)
 }
 
-/// Opens a connection that seals and verifies pages, with SQLite's default settings.
+/// Opens a connection that seals and verifies pages, and whose syncs are durable.
 pub(crate) fn connect_with_checksums(path: &Path, access: OpenFlags) -> Result<Connection, Fault> {
     let vfs = checksum_vfs::name().map_err(|reason| Fault::Io(reason.into()))?;
     let flags = access | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    Connection::open_with_flags_and_vfs(path, flags, vfs).map_err(fault)
+    let conn = Connection::open_with_flags_and_vfs(path, flags, vfs).map_err(fault)?;
+    // On macOS, `fsync` leaves the data in the drive's cache, so a checkpoint could restart the WAL
+    // before the database file is durable. Other systems ignore these settings.
+    // Test: `every_connection_to_a_copy_flushes_the_drive`.
+    conn.execute_batch("PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON").map_err(fault)?;
+    Ok(conn)
 }
 
 /// Opens a connection without configuring it or reading the file.
@@ -389,6 +394,24 @@ mod tests {
     use rusqlite::StatementStatus;
 
     use super::*;
+
+    #[test]
+    fn every_connection_to_a_copy_flushes_the_drive() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("copy.sqlite");
+        create(&path).unwrap();
+        for conn in [
+            connect(&path, ConnectionRole::Executor),
+            connect(&path, ConnectionRole::Applier),
+            connect_unconfigured(&path, ConnectionRole::Applier),
+            connect_with_checksums(&path, OpenFlags::SQLITE_OPEN_READ_WRITE),
+        ] {
+            let conn = conn.unwrap();
+            for name in ["fullfsync", "checkpoint_fullfsync"] {
+                assert_eq!(conn.pragma_query_value(None, name, |row| row.get(0)), Ok(1), "{name}");
+            }
+        }
+    }
 
     #[test]
     fn statements_of_every_request_are_compiled_once() {
