@@ -1,5 +1,7 @@
 //! Clusters of real processes on the loopback interface. These tests need no privileges.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use quorate_client::Client;
@@ -152,4 +154,34 @@ fn sqlite_has_the_required_options_without_cargo_configuration() {
         sqlite_compileoption_used('ENABLE_GEOPOLY'), sqlite_compileoption_used('MAX_COLUMN=2001'), \
         sqrt(4) = 2;";
     expect_everywhere(&lab, &cluster(&lab, 1), query, "1,1,1,1");
+}
+
+/// A shell on macOS has a soft limit of 256, which would leave a port 64 connections.
+#[test]
+fn a_node_raises_its_limit_on_open_files() {
+    const SOFT_LIMIT: usize = 64;
+    let lab = Lab::unprivileged();
+    let mut nodes = [lab.node(1)];
+    let script = format!("ulimit -Sn {SOFT_LIMIT} && exec \"$0\" \"$@\"");
+    nodes[0].launcher = vec!["sh".to_owned(), "-c".to_owned(), script];
+    lab.start(&mut nodes);
+    let served_connection = |_| {
+        let mut stream = TcpStream::connect(nodes[0].http().unwrap()).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        assert_eq!(health(&mut stream), "HTTP/1.1 200");
+        stream
+    };
+    let mut streams = Vec::from_iter((0..SOFT_LIMIT).map(served_connection));
+    // A node that is short of descriptors closes its idle connections.
+    streams.iter_mut().for_each(|stream| assert_eq!(health(stream), "HTTP/1.1 200"));
+}
+
+/// The start of the response to a request that leaves the connection open.
+fn health(stream: &mut TcpStream) -> String {
+    stream
+        .write_all(b"HEAD /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .expect("an open connection");
+    let lines = BufReader::new(stream).lines().map(Result::unwrap);
+    let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+    head.chars().take("HTTP/1.1 200".len()).collect()
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 pub(crate) use self::slots::Slot;
@@ -237,11 +237,10 @@ pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener>
 }
 
 /// Raises the soft limit on open files, usually 1024, to the hard limit, because a node may serve
-/// thousands of connections.
+/// thousands of connections. On macOS the hard limit is infinite, and `kern.maxfilesperproc` applies.
 pub(crate) fn raise_open_files() {
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
+        tracing::warn!(%error, "cannot raise the limit on open files");
     }
 }
 
