@@ -53,7 +53,7 @@ step_lint() {
     cargo deny --locked check bans licenses sources
     cargo package --workspace --locked --allow-dirty --quiet --list >/dev/null
     actionlint .github/workflows/*.yml
-    shellcheck .ci/{full,clippy-wrapper} tests/{upgrade,install/run,kubernetes/{cluster,run}}.sh packaging/*.sh \
+    shellcheck .ci/{full,check-macos,clippy-wrapper} tests/{upgrade,install/run,kubernetes/{cluster,run}}.sh packaging/*.sh \
         packaging/debian/{build.sh,postinst,postrm,prerm}
     helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
 }

@@ -34,7 +34,7 @@ jobs:
       # The kubelet's test needs version 1 of the control groups, which these runners lack.
       - run: packaging/release.sh
         env:
-          QUORATE_FULL_PARTS: system arm64 upgrade assertions seeds docs install
+          QUORATE_FULL_PARTS: system arm64 macos upgrade assertions seeds docs install
       - uses: actions/upload-artifact@v4
         with:
           name: artifacts

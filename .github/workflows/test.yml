@@ -26,3 +26,17 @@ jobs:
           node-version: 20
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    env:
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo run --locked -- --version
+      # The shell's limit of 256 open files is too low for tests that run in parallel.
+      - run: ulimit -n 10240 && cargo test --locked --no-fail-fast
