@@ -25,13 +25,14 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn each_crate_depends_only_on_the_layers_below_it() {
-    let layers: [(&str, &[&str]); 10] = [
+    let layers: [(&str, &[&str]); 11] = [
         ("core/codec", &[]),
         ("core/raft", &[]),
         ("core/cluster", &["raft"]),
         ("core/sql", &["raft"]),
         ("core", &["raft", "cluster", "sql"]),
-        ("io/client", &["raft", "sql"]),
+        ("io/text", &[]),
+        ("io/client", &["raft", "sql", "text"]),
         ("io/libsqlite3", &["client", "sql"]),
         ("server/http", &[]),
         ("sim", &["raft", "cluster", "sql", "core"]),

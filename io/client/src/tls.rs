@@ -11,7 +11,7 @@ use tokio_rustls::rustls::client::danger::{
 use tokio_rustls::rustls::crypto::{
     WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
 };
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
     ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
@@ -42,8 +42,10 @@ pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, ConnectE
         Some(file) => {
             let path = file.display();
             let read_error = |error| tls_error(format!("cannot read {path} as PEM: {error}"));
+            let bytes = std::fs::read(file).map_err(pem::Error::Io).map_err(read_error)?;
+            let text = quorate_text::decode_keys(&bytes);
             let mut roots = RootCertStore::empty();
-            for certificate in CertificateDer::pem_file_iter(file).map_err(read_error)? {
+            for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
                 let added = roots.add(certificate.map_err(read_error)?);
                 added.map_err(|error| {
                     tls_error(format!("invalid certificate in {path}: {error}"))

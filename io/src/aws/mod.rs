@@ -79,3 +79,29 @@ impl Variables {
 pub(crate) fn chain() -> DefaultCredentialProviderBuilder {
     DefaultCredentialProvider::builder().no_process().no_sso()
 }
+
+#[cfg(test)]
+mod tests {
+    use reqsign_aws_v4::ProfileCredentialProvider;
+    use reqsign_core::ProvideCredential as _;
+
+    use super::*;
+
+    #[test]
+    fn profile_is_read_as_windows_saves_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().display().to_string();
+        let variables = Variables([("AWS_SHARED_CREDENTIALS_FILE".to_owned(), path)].into());
+        let client = HttpClient::new(RootCerts::PlatformVerifier, Duration::ZERO, Duration::ZERO);
+        let context = variables.context(client);
+        let text = "[default]\r\naws_access_key_id = id\r\naws_secret_access_key = secret\r\n";
+        let marked = format!("\u{feff}{text}");
+        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [marked.into(), utf16, [b"# caf\xe9\r\n", text.as_bytes()].concat()] {
+            std::fs::write(&file, bytes).unwrap();
+            let provider = ProfileCredentialProvider::new();
+            let found = futures_executor::block_on(provider.provide_credential(&context));
+            assert_eq!(found.unwrap().unwrap().secret_access_key, "secret");
+        }
+    }
+}

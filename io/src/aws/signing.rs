@@ -38,12 +38,13 @@ impl HttpSend for HttpClient {
     }
 }
 
+/// Reads profiles and token files.
 #[derive(Debug)]
 struct Files;
 
 impl FileRead for Files {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
-        Ok(std::fs::read(path)?)
+        Ok(quorate_text::decode_lossy(&std::fs::read(path)?).into_owned().into())
     }
 }
 

@@ -115,8 +115,8 @@ impl Identities {
         for file in files {
             let invalid =
                 |problem: String| BackupError::Key(format!("{}: {problem}", file.display()));
-            let keys = std::fs::File::open(file).map(io::BufReader::new);
-            let keys = keys.and_then(IdentityFile::from_buffer);
+            let keys = std::fs::read(file).map(|bytes| quorate_text::decode_keys(&bytes));
+            let keys = keys.and_then(|text| IdentityFile::from_buffer(text.as_bytes()));
             let keys = keys.map_err(|error| invalid(error.to_string()))?.into_identities();
             let keys = keys.map_err(|error| invalid(error.to_string()))?;
             if keys.is_empty() {

@@ -83,13 +83,15 @@ pub enum ConfigError {
         /// The limit in bytes.
         max: usize,
     },
-    /// The file is not valid UTF-8.
-    #[error("{file}:{line}: invalid UTF-8; save the file in UTF-8")]
-    NotUtf8 {
+    /// The file has bytes that are not valid in its encoding.
+    #[error("{file}:{line}: invalid {encoding}; save the file in UTF-8")]
+    Encoding {
         /// The name of the configuration file, as shown in the message.
         file: String,
         /// The line of the first invalid byte.
-        line: u32,
+        line: usize,
+        /// The name of the encoding.
+        encoding: &'static str,
     },
     /// The file is not well-formed XML or JSON.
     #[error("{file}:{line}: {format} syntax error: {reason}")]

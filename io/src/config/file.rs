@@ -1,9 +1,11 @@
-//! Reads a configuration file with a size limit, checks its encoding, and maps byte offsets to
-//! lines.
+//! Reads a configuration file with a size limit, decodes it, and maps byte offsets to lines.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
+
+use quorate_text::EncodingError;
 
 use super::error::{ConfigError, ConfigLimits};
 
@@ -19,15 +21,15 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     Ok(bytes)
 }
 
-/// Checks the size and UTF-8 encoding, and strips a byte order mark.
-pub(crate) fn text<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, ConfigError> {
+/// Checks the size, and decodes the text.
+pub(crate) fn text<'a>(file: &str, bytes: &'a [u8]) -> Result<Cow<'a, str>, ConfigError> {
     if bytes.len() > ConfigLimits::FILE_BYTES {
         return Err(ConfigError::TooLarge { file: file.to_owned(), max: ConfigLimits::FILE_BYTES });
     }
-    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    std::str::from_utf8(bytes).map_err(|error| {
-        let line = LineIndex::new(&bytes[..error.valid_up_to()]).line_of(error.valid_up_to());
-        ConfigError::NotUtf8 { file: file.to_owned(), line }
+    quorate_text::decode(bytes).map_err(|EncodingError { line, encoding }| ConfigError::Encoding {
+        file: file.to_owned(),
+        line,
+        encoding,
     })
 }
 

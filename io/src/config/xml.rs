@@ -213,8 +213,8 @@ impl Builder<'_> {
 
     fn encoding(&self, at: usize, declared: Option<&str>, text: &str) -> Result<(), ConfigError> {
         let Some(declared) = declared else { return Ok(()) };
-        let utf8 = ["utf-8", "utf8", "us-ascii", "ascii"];
-        if text.is_ascii() || utf8.iter().any(|name| declared.eq_ignore_ascii_case(name)) {
+        let decoded = ["utf-8", "utf8", "us-ascii", "ascii", "utf-16", "utf-16le", "utf-16be"];
+        if text.is_ascii() || decoded.iter().any(|name| declared.eq_ignore_ascii_case(name)) {
             return Ok(());
         }
         let reason = "the declared encoding is not UTF-8; save the file in UTF-8 and update its \

@@ -55,5 +55,6 @@ pub(crate) fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
         PemItem::Certificate(certificate) => Some(certificate),
         _ => None,
     };
-    parse_pem(pem).map_while(Result::ok).filter_map(certificate).collect()
+    let text = quorate_text::decode_keys(pem);
+    parse_pem(text.as_bytes()).map_while(Result::ok).filter_map(certificate).collect()
 }

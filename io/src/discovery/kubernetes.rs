@@ -113,25 +113,22 @@ fn in_cluster_host() -> Option<String> {
 /// Reads a service account file. `key` is the option that replaces it.
 fn service_account_file(name: &str, key: &str) -> Result<String, String> {
     let path = format!("{SERVICE_ACCOUNT}/{name}");
-    fs::read_to_string(&path).map(|text| text.trim().to_owned()).map_err(|error| {
+    quorate_text::read(&path).map(|text| text.trim().to_owned()).map_err(|error| {
         format!("cannot read {path} ({error}); enable automountServiceAccountToken, or set {key}")
     })
 }
 
 fn root_certificates(configured: Option<&str>) -> Result<RootCerts, String> {
     let pem = match configured {
-        // PEM text inside XML is usually indented.
-        Some(pem) if pem.contains("-----BEGIN") => {
-            pem.lines().map(str::trim).collect::<Vec<_>>().join("\n")
-        }
-        Some(path) => fs::read_to_string(path)
+        Some(pem) if pem.contains("-----BEGIN") => pem.into(),
+        Some(path) => fs::read(path)
             .map_err(|error| format!("cannot read ca-certificate {path} ({error})"))?,
         None => match service_account_file("ca.crt", "ca-certificate") {
-            Ok(pem) => pem,
+            Ok(pem) => pem.into(),
             Err(_) => return Ok(RootCerts::PlatformVerifier),
         },
     };
-    let certificates = super::http::certificates(pem.as_bytes());
+    let certificates = super::http::certificates(&pem);
     if certificates.is_empty() {
         return Err("the Kubernetes CA certificate is not valid PEM; check ca-certificate".into());
     }

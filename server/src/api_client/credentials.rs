@@ -1,12 +1,12 @@
 //! Selects the credentials that a CLI command sends to a node.
 
 use std::ffi::{OsStr, OsString};
-use std::fs;
 use std::io::{ErrorKind, IsTerminal as _};
 use std::sync::OnceLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_text::Invisible;
 
 use crate::auth::admin_token;
 use crate::cli::Target;
@@ -54,7 +54,7 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
     if let Some(file) = &target.token_file {
         let flag = format!("token file {}", file.display());
         let text =
-            fs::read_to_string(file).map_err(|error| Failure::Usage(format!("{flag}: {error}")))?;
+            quorate_text::read(file).map_err(|error| Failure::Usage(format!("{flag}: {error}")))?;
         return bearer(&flag, text.trim());
     }
     // Never send the local node's admin token to another node.
@@ -62,7 +62,7 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
         return Ok(Authorization::Missing);
     }
     let file = admin_token::path(&target.data_dir());
-    match fs::read_to_string(&file) {
+    match quorate_text::read(&file) {
         Ok(text) => bearer("admin.token", text.trim()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Authorization::Missing),
         Err(error) => Ok(Authorization::Unreadable(format!("{}: {error}", file.display()))),
@@ -103,9 +103,14 @@ pub(crate) fn resolve_token(target: &Target, local: bool) -> Result<Option<Strin
 
 /// Builds a bearer header, rejecting tokens that are not valid in a header value.
 fn bearer(source: &str, token: &str) -> Result<Authorization, Failure> {
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if token.is_empty() {
+        return Err(Failure::Usage(format!("{source}: invalid token: it is empty")));
+    }
+    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let found = token.lines().find_map(Invisible::find).map(|it| format!(", but it has {it}"));
         return Err(Failure::Usage(format!(
-            "{source}: invalid token: expected a single line of printable ASCII without spaces"
+            "{source}: invalid token: expected a single line of printable ASCII without spaces{}",
+            found.unwrap_or_default()
         )));
     }
     Ok(Authorization::Header(format!("Bearer {token}")))
@@ -149,6 +154,8 @@ pub(crate) fn prompt_for_password(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -29,7 +29,7 @@ impl AdminToken {
 
     fn read(file: &Path) -> Option<Self> {
         let private = fs::metadata(file).ok()?.permissions().mode() & 0o077 == 0;
-        let text = fs::read_to_string(file).ok()?;
+        let text = quorate_text::read(file).ok()?;
         let token = text.trim_end();
         (private && has_admin_format(token)).then(|| Self(token.to_owned()))
     }

@@ -42,7 +42,8 @@ pub(crate) fn parse_public_key(text: &str) -> Result<PublicKey, &'static str> {
         return Err("this is a private key, which only the issuer of tokens should have; get its \
                     public key with `openssl pkey -pubout`");
     }
-    let bytes = match SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()) {
+    let pem = quorate_text::decode_keys(text.as_bytes());
+    let bytes = match SubjectPublicKeyInfoDer::from_pem_slice(pem.as_bytes()) {
         Ok(info) => info.strip_prefix(KEY_INFO_PREFIX).map(<[u8]>::to_vec),
         Err(_) => BASE64.decode(text.trim().trim_end_matches('=')).ok(),
     };

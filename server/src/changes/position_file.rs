@@ -28,7 +28,7 @@ impl PositionFile {
             }
             position.trim().parse().map(Some).map_err(io::Error::other)
         };
-        let saved = match fs::read_to_string(path) {
+        let saved = match quorate_text::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             text => text.and_then(parse),
         };

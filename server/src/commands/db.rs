@@ -1,6 +1,5 @@
 //! `quorate db`: creates, drops, configures and lists databases.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
@@ -324,7 +323,7 @@ fn set_foreign_keys(client: &Client, database: &str, value: &str) -> Result<(), 
 /// # Errors
 /// [`Failure::Usage`] if it cannot be read.
 pub(crate) fn read_text_file(file: &Path) -> Result<String, Failure> {
-    fs::read_to_string(file).map_err(|error| Failure::Usage(format!("{}: {error}", file.display())))
+    quorate_text::read(file).map_err(|error| Failure::Usage(format!("{}: {error}", file.display())))
 }
 
 pub(crate) fn format_databases(databases: &[DatabaseView]) -> String {

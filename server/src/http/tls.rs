@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use x509_cert::der::Decode as _;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
+use zeroize::Zeroizing;
 
 use crate::exit::Failure;
 
@@ -220,7 +221,7 @@ fn file_error(flag: &str, file: &Path, problem: &str) -> String {
 /// Reads the certificates of a PEM file, in order.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let content = content(file)?;
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&content).collect();
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(content.as_bytes()).collect();
     match chain {
         Ok(chain) if chain.is_empty() => {
             Err("no certificate found: expected a PEM file with -----BEGIN CERTIFICATE-----"
@@ -232,8 +233,8 @@ pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 fn key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let content = zeroize::Zeroizing::new(content(file)?);
-    PrivateKeyDer::from_pem_slice(&content).map_err(|error| match error {
+    let content = content(file)?;
+    PrivateKeyDer::from_pem_slice(content.as_bytes()).map_err(|error| match error {
         pem::Error::NoItemsFound => {
             "no private key found: expected an unencrypted PEM file with -----BEGIN PRIVATE \
              KEY-----"
@@ -243,7 +244,7 @@ fn key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     })
 }
 
-fn content(file: &Path) -> Result<Vec<u8>, String> {
+fn content(file: &Path) -> Result<Zeroizing<String>, String> {
     let read = || {
         let meta = fs::metadata(file)?;
         if meta.len() > FILE_BYTES_MAX {
@@ -251,7 +252,8 @@ fn content(file: &Path) -> Result<Vec<u8>, String> {
                 format!("file is too large for a certificate or key ({} bytes)", meta.len());
             return Err(io::Error::other(problem));
         }
-        fs::read(file)
+        fs::read(file).map(Zeroizing::new)
     };
-    read().map_err(|error| error.to_string())
+    let bytes = read().map_err(|error| error.to_string())?;
+    Ok(quorate_text::decode_keys(&bytes).into())
 }

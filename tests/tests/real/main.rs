@@ -100,6 +100,7 @@ mod stream_drivers;
 mod streams;
 mod stuck_shard;
 mod tenants;
+mod text_files;
 mod time_limits;
 mod tls;
 mod transaction_failover;

@@ -12,10 +12,10 @@ mod target;
 mod tests;
 
 use std::ffi::OsStr;
-use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use percent_encoding::percent_decode;
 
@@ -190,10 +190,12 @@ fn find_file(path: &Path) -> Option<(PathBuf, Source)> {
     })
 }
 
-fn read_small(path: &Path) -> Result<String, String> {
-    match path.metadata().map_err(|error| error.to_string())?.len() {
-        0..=BYTES_MAX => fs::read_to_string(path).map_err(|error| error.to_string()),
-        _ => Err("the file is too large".to_owned()),
+/// Reads a file that gets a stamp. That covers its exact bytes, and is appended in UTF-8, so it would
+/// ruin a file in UTF-16. Test: `pointer_file_in_utf16_is_refused_and_stays_as_it_is`.
+fn read_small(path: &Path) -> io::Result<String> {
+    match path.metadata()?.len() {
+        0..=BYTES_MAX => Ok(quorate_text::decode_verbatim(&fs::read(path)?)?.into_owned()),
+        _ => Err(io::Error::other("the file is too large")),
     }
 }
 
@@ -204,7 +206,7 @@ fn check_pointer(path: &Path) -> Result<Settings, String> {
         return Err(format!("{EMPTIED}; {EXPECTED}"));
     }
     // Only a file that is known to be a pointer file may be changed.
-    let settings = Settings::of_text(&text)?;
+    let settings = Settings::of_text(&quorate_text::decode_lossy(text.as_bytes()))?;
     stamp::check(path, &text).map_err(|problem| problem.to_string())?;
     Ok(settings)
 }

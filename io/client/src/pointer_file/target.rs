@@ -1,9 +1,9 @@
 //! The settings that lead to a database, as the lines of a pointer file or the parts of a URL.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
+use quorate_text::Invisible;
 
 use super::{EXPECTED, URL_VARIABLE};
 use crate::Options;
@@ -38,6 +38,7 @@ impl Settings {
     pub(super) fn of_text(text: &str) -> Result<Self, String> {
         let mut settings = Self::default();
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+            check_line(line).map_err(|problem| format!("line {number} has {problem}"))?;
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
@@ -93,8 +94,7 @@ impl Settings {
             return Err(problem.to_owned());
         }
         if let Some(path) = token_file.map(|name| directory.join(name)) {
-            let unreadable = |error| format!("cannot read {}: {error}", path.display());
-            options.token = Some(fs::read_to_string(&path).map_err(unreadable)?.trim().to_owned());
+            options.token = Some(read_token(&path)?);
         }
         options.token = options.token.or_else(|| std::env::var("QUORATE_TOKEN").ok());
         options.keeps_alive = true;
@@ -109,6 +109,39 @@ impl Settings {
             names.map(|name| name.trim().to_ascii_lowercase()).collect()
         });
         Ok(Target { database, shard, options, local_reads, prefer_server, deterministic })
+    }
+}
+
+/// Refuses a line that would not mean what it appears to.
+fn check_line(line: &str) -> Result<(), String> {
+    if line.contains('\r') {
+        return Err("a carriage return; save the file with LF or CRLF line ends".to_owned());
+    }
+    if line.starts_with('#') {
+        return Ok(());
+    }
+    let (key, value) = line.split_once('=').unwrap_or((line, ""));
+    // A path can have any character, and so can a URL's options.
+    let names = match key.trim() {
+        "token-file" | "local-reads" => "",
+        _ => value.split('?').next().unwrap_or_default(),
+    };
+    if let Some(found) = [key, names].map(str::trim).into_iter().find_map(Invisible::find) {
+        return Err(format!("{found}; remove it"));
+    }
+    if names.contains(['"', '\'', '#']) {
+        return Err("quotes or a comment after its value; remove them".to_owned());
+    }
+    Ok(())
+}
+
+fn read_token(path: &Path) -> Result<String, String> {
+    let file = path.display();
+    let text = quorate_text::read(path).map_err(|error| format!("cannot read {file}: {error}"))?;
+    match (text.trim(), Invisible::find(text.trim())) {
+        ("", _) => Err(format!("{file} must have a token, but is empty")),
+        (_, Some(found)) => Err(format!("{file} must have only a token, but has {found}")),
+        (token, None) => Ok(token.to_owned()),
     }
 }
 

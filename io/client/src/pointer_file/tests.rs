@@ -105,3 +105,62 @@ fn read_only_file_stays_as_it_is_and_is_told_from_a_later_copy() {
     fs::copy(&original, &copy).unwrap();
     assert!(open(&copy).unwrap_err().contains("is a copy"));
 }
+
+fn utf16(text: &str) -> Vec<u8> {
+    format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+}
+
+#[test]
+fn byte_order_mark_changes_neither_a_pointer_file_nor_its_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let [path, copy, token] =
+        ["a.quorate", "b.quorate", "token"].map(|it| directory.path().join(it));
+    let text = format!("\u{feff}{TEXT}\r\ntoken-file = token\r\n");
+    fs::write(&path, &text).unwrap();
+    for bytes in ["\u{feff}secret\r\n".into(), utf16("secret\r\n")] {
+        fs::write(&token, bytes).unwrap();
+        let target = open(&path).unwrap();
+        assert_eq!((&*target.database, target.options.token.as_deref()), ("b", Some("secret")));
+    }
+    assert!(fs::read_to_string(&path).unwrap().starts_with(&text));
+    fs::copy(&path, &copy).unwrap();
+    assert!(open(&copy).unwrap_err().contains("is a copy"));
+}
+
+#[test]
+fn pointer_file_in_utf16_is_refused_and_stays_as_it_is() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("a.quorate");
+    fs::write(&path, utf16(TEXT)).unwrap();
+    assert!(open(&path).unwrap_err().contains("save the file in UTF-8"));
+    assert_eq!(fs::read(&path).unwrap(), utf16(TEXT));
+}
+
+#[test]
+fn invisible_character_in_a_setting_or_a_token_is_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("a.quorate");
+    fs::write(&path, format!("# Shop\n{TEXT}\u{200b}\n")).unwrap();
+    assert!(open(&path).unwrap_err().contains("line 2 has the invisible character U+200B"));
+    fs::write(&path, format!("{TEXT}\ntoken-file = token")).unwrap();
+    fs::write(directory.path().join("token"), "secret\u{200b}").unwrap();
+    let error = open(&path).unwrap_err();
+    assert!(error.contains("U+200B") && !error.contains("secret"), "{error}");
+}
+
+#[test]
+fn line_that_would_be_misread_is_refused_with_its_cause() {
+    for (text, problem) in [
+        ("# Shop\rurl = quorate://a/b\r", "line 1 has a carriage return"),
+        ("# Ada's\nprefer-server = \"regexp\"", "line 2 has quotes or a comment"),
+        ("deterministic = f # pure", "line 1 has quotes or a comment"),
+    ] {
+        assert!(Settings::of_text(text).is_err_and(|it| it.starts_with(problem)), "{text}");
+    }
+    assert!(
+        Settings::of_text("token-file = Ada's\u{3000}#1\nurl = quorate://a/b?tls-ca=it's").is_ok()
+    );
+    let empty = tempfile::NamedTempFile::new().unwrap();
+    let settings = Settings::of_text(&format!("{TEXT}\ntoken-file = {}", empty.path().display()));
+    assert!(settings.unwrap().resolve(Path::new("/"), true).unwrap_err().contains("is empty"));
+}

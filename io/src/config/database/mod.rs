@@ -31,7 +31,7 @@ impl DatabaseConfig {
     pub fn parse(name: &str, bytes: &[u8]) -> Result<(Self, Vec<Note>), ConfigError> {
         let text = file::text(name, bytes)?;
         let mut notes = Notes::default();
-        let json = super::json::read(name, text)?;
+        let json = super::json::read(name, &text)?;
         let config = parse::database(name, &json, &mut notes)?;
         Ok((config, notes.finish()))
     }

@@ -40,7 +40,7 @@ impl Hazelcast {
     ) -> Result<(Self, Vec<Note>), ConfigError> {
         let text = file::text(name, bytes)?;
         let mut notes = Notes::default();
-        let root = super::xml::read(name, text, variables, &mut notes)?;
+        let root = super::xml::read(name, &text, variables, &mut notes)?;
         let node = super::xml::XmlNode::root(name, &root);
         if node.name() != "hazelcast" {
             let Location { file, line, .. } = node.location();

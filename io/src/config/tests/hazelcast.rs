@@ -310,6 +310,14 @@ fn other_encoding_is_rejected_only_for_non_ascii_text() {
 }
 
 #[test]
+fn utf16_file_is_read_like_a_utf8_file() {
+    let xml = "\u{feff}<?xml version='1.0' encoding='UTF-16'?>\r\n\
+               <hazelcast><group><name>café</name></group></hazelcast>";
+    let bytes = Vec::from_iter(xml.encode_utf16().flat_map(u16::to_le_bytes));
+    assert_eq!(Hazelcast::parse("x.xml", &bytes, &Variables::none()).unwrap().0.group.name, "café");
+}
+
+#[test]
 fn cluster_name_sets_the_group() {
     let read_with = |group: &str| {
         read(&format!("<hazelcast><cluster-name>shop</cluster-name>{group}</hazelcast>"))

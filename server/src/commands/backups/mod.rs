@@ -110,7 +110,7 @@ impl StoreArgs {
         // taken together or not at all, so that no key is sent to the endpoint of another store.
         let has_own = std::env::vars_os()
             .any(|(name, value)| name.as_encoded_bytes().starts_with(b"AWS_") && !value.is_empty());
-        let settings = if has_own { None } else { std::fs::read_to_string(SERVICE_SETTINGS).ok() };
+        let settings = if has_own { None } else { quorate_text::read(SERVICE_SETTINGS).ok() };
         let variables = store_variables(settings.as_deref().unwrap_or_default());
         let store = BackupStore::open_with(&location, &variables, Some(progress::observer()))?;
         Ok(BackupReader::new(store.persistent())?.with_identities(identities))
