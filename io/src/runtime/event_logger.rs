@@ -158,7 +158,8 @@ impl EventLogger {
                 %peer,
                 not_logged,
                 "peer authentication failed: group name, password or encryption settings differ; \
-                 make them equal on both nodes. To join nodes that were started without a \
+                 make them equal on both nodes. Invisible characters, such as a byte order mark or \
+                 a trailing space, are part of a password. To join nodes that were started without a \
                  password, pass a copy of their user's ~/.quorate/password with --password-file"
             );
         }

@@ -50,6 +50,13 @@ pub(super) enum AuthError {
          user of this cluster"
     )]
     InvalidCredentials,
+    /// How [`Self::InvalidCredentials`] is reported to a client that has sent a password.
+    #[error(
+        "{}; invisible characters, such as a byte order mark or a trailing space, are part of a \
+         password",
+        Self::InvalidCredentials
+    )]
+    InvalidPassword,
     #[error(
         "cannot authenticate: this node does not know these credentials, and has not caught up \
          with the coordinator, so they may be new; retry later or use another node"

@@ -524,7 +524,9 @@ pub(crate) async fn authenticate(
 ) -> Result<Principal, AuthRejection> {
     let (config, is_current) = app.handle.configuration_and_currency();
     let admit = |principal| peer.admit(principal).map_err(|error| AuthRejection::from(&error));
-    let (error, user) = match app.auth.authenticate_request(peer, headers, config.as_ref()) {
+    let result = app.auth.authenticate_request(peer, headers, config.as_ref());
+    let has_password = matches!(result, AuthResult::VerifyPassword { .. });
+    let (error, user) = match result {
         AuthResult::Authenticated(principal) => return admit(principal),
         AuthResult::Rejected(error) => (app.auth.throttle(peer, error), None),
         AuthResult::VerifyPassword { user, password } => match config.as_deref() {
@@ -542,6 +544,7 @@ pub(crate) async fn authenticate(
     app.auth.record_failure(peer, user.as_deref(), &error);
     Err(AuthRejection::from(match error {
         AuthError::InvalidCredentials if !is_current => &AuthError::UsersOutdated,
+        AuthError::InvalidCredentials if has_password => &AuthError::InvalidPassword,
         _ => &error,
     }))
 }

@@ -1,13 +1,14 @@
 //! `quorate user`: manages users, passwords and tokens.
 
-use std::io;
+use std::io::{self, BufRead as _};
 
 use clap::{Subcommand, ValueEnum};
 use quorate_core::configuration::{Grants, UserRole as Role, WILDCARD};
+use quorate_text::Invisible;
 use serde::Serialize;
 use ureq::http::Method;
 
-use super::{commit_change, warn_if_pending};
+use super::{commit_change, print_warnings, warn_if_pending};
 use crate::api::users::{
     EXPIRES_MAX, GrantRequest, NewToken, Password, PasswordRequest, TokenRequest, TokenView,
     UserRequest, UserView,
@@ -352,13 +353,19 @@ fn role_of(role: UserRole) -> Role {
 
 /// Reads a password from the first line of standard input.
 fn from_stdin() -> Result<Password, Failure> {
-    let mut line = String::new();
-    let read = io::stdin().read_line(&mut line);
-    read.map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
+    let mut bytes = Vec::new();
+    let read = io::stdin().lock().read_until(b'\n', &mut bytes);
+    // The same file must set the same password as in 0.3.0.
+    let line = read.and_then(|_| Ok(quorate_text::decode_verbatim(&bytes)?));
+    let line =
+        line.map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
     let line = line.trim_end_matches(['\n', '\r']);
     if line.is_empty() {
         let problem = "--password-stdin: the first line of standard input is empty";
         return Err(Failure::usage(problem));
+    }
+    if let Some(found) = Invisible::find(line) {
+        print_warnings(&[format!("the password has {found}, and does not work without it")]);
     }
     Ok(line.to_owned().into())
 }

@@ -94,3 +94,38 @@ fn invisible_character_in_a_token_is_named() {
     let token = lab.file("token", &format!("{}\u{200b}\n", nodes[0].admin_token()));
     nodes[0].run(&["status", "--token-file", &token]).assert(2, &["invisible character U+200B"]);
 }
+
+#[test]
+fn cluster_password_keeps_its_invisible_characters_and_the_refusal_names_them() {
+    let lab = Lab::loopback();
+    let node = |number, text| {
+        lab.node(number).with(["--password-file", &lab.file(&format!("password{number}"), text)])
+    };
+    let mut members = [node(1, "secret\n"), node(2, "secret\r\n")];
+    lab.start(&mut members);
+    for (number, text, cause) in
+        [(3, "\u{feff}secret\n", "byte order mark"), (4, "secret \n", "space")]
+    {
+        let mut outsider = node(number, text);
+        outsider.start();
+        lab.wait_until(&outsider, "is refused", |view| !view.refused.is_empty());
+        let (_, status) = outsider.run(&["status"]);
+        let named = format!("password has an invisible {cause}");
+        assert!(status.contains("REFUSED") && status.contains(&named), "{status}");
+    }
+    members[0].await_log("Invisible characters, such as a byte order mark", SETTLE_TIMEOUT);
+}
+
+#[test]
+fn user_password_keeps_its_invisible_characters_and_the_refusal_names_them() {
+    let lab = Lab::loopback();
+    let node = &lab.cluster(1)[0];
+    let add = ["user", "add", "ada", "--role", "admin", "--password-stdin"];
+    let (code, _, errors) = node.run_with(&add, &[], "\u{feff}correct horse\r\n");
+    (code, errors).assert(0, &["warning: the password has an invisible byte order mark"]);
+    let status = |password| {
+        node.run_with(&["status", "--user", "ada"], &[("QUORATE_PASSWORD", password)], "")
+    };
+    status("\u{feff}correct horse").assert(0, &[]);
+    status("correct horse").assert(12, &["invisible characters, such as a byte order mark"]);
+}

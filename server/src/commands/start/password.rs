@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use quorate_io::config::Secret;
+use quorate_text::Invisible;
 use rustix::process::geteuid;
 use tempfile::NamedTempFile;
 use tracing::info;
@@ -42,13 +43,21 @@ impl Passwords {
         }
     }
 
+    /// A character in one of them that the operator probably does not know of.
+    pub(super) fn invisible(&self) -> Option<Invisible> {
+        [&self.own].into_iter().chain(&self.second).find_map(|it| Invisible::find(it.expose()))
+    }
+
     pub(super) fn has_well_known(&self) -> bool {
         [&self.own].into_iter().chain(&self.second).any(|it| WELL_KNOWN.contains(&it.expose()))
     }
 }
 
 fn read(file: &Path) -> Result<Passwords, String> {
-    let text = fs::read_to_string(file).map_err(|error| error.to_string())?;
+    let bytes = fs::read(file).map_err(|error| error.to_string())?;
+    // A byte order mark or a space is part of the password in 0.3.0. Without it, an upgraded node
+    // could not rejoin. Test: `invisible_characters_stay_in_the_password_and_are_named`.
+    let text = quorate_text::decode_verbatim(&bytes).map_err(|error| error.to_string())?;
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default();
     if first.is_empty() {
@@ -155,6 +164,23 @@ mod tests {
         assert_eq!(places[0].join("password").metadata().unwrap().mode() & 0o777, 0o600);
         assert_eq!(places[0].read_dir().unwrap().count(), 1);
         assert_ne!(of_user(&[home.path().join("b")]).unwrap().own, all[0]);
+    }
+
+    #[test]
+    fn invisible_characters_stay_in_the_password_and_are_named() {
+        let file = NamedTempFile::new().unwrap();
+        for (text, password, invisible) in [
+            ("secret\r\n\r\n", "secret", None),
+            ("\u{feff}secret\r\n", "\u{feff}secret", Some(Invisible::ByteOrderMark)),
+            ("secret \n", "secret ", Some(Invisible::Padding)),
+            ("secret\nnext\u{a0}\n", "secret", Some(Invisible::Other('\u{a0}'))),
+        ] {
+            fs::write(&file, text).unwrap();
+            let found = read(file.path()).unwrap();
+            assert_eq!((found.own.expose(), found.invisible()), (password, invisible));
+        }
+        fs::write(&file, b"\xff\xfes\0").unwrap();
+        assert!(read(file.path()).unwrap_err().contains("save the file in UTF-8"));
     }
 
     #[test]

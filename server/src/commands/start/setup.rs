@@ -246,6 +246,13 @@ fn cluster_warnings(passwords: &Passwords, net: &NetConfig) -> Vec<String> {
                 .to_owned(),
         );
     }
+    if let Some(found) = passwords.invisible() {
+        warnings.push(format!(
+            "PASSWORD: the cluster password has {found}, so nodes whose password lacks that refuse \
+             this one. If they do, remove it. Otherwise see \"Changing the password\" in \
+             docs/operations/security.md."
+        ));
+    }
     if passwords.has_well_known() {
         warnings.push(
             "PASSWORD: this node accepts a cluster password that everyone knows: anyone who can \
