@@ -9,6 +9,9 @@ pub enum Invisible {
     /// A space or a tab around the value.
     #[error("an invisible space or tab at its start or end")]
     Padding,
+    /// A combining accent, which looks like the single character that a keyboard produces.
+    #[error("an accent that is stored apart from its letter")]
+    SeparateAccent,
     /// A control character, an unusual space, or a character without width.
     #[error("the invisible character U+{:04X}", u32::from(*.0))]
     Other(char),
@@ -22,6 +25,7 @@ impl Invisible {
         let inside = value.chars().find_map(|character| match character {
             ' ' | '\t' => None,
             '\u{feff}' => Some(Self::ByteOrderMark),
+            '\u{300}'..='\u{36f}' => Some(Self::SeparateAccent),
             // The soft hyphen, and the marks for joining and direction that come with pasted text.
             '\u{ad}'
             | '\u{200b}'..='\u{200f}'

@@ -42,6 +42,7 @@ fn invisible_characters_are_named_and_visible_ones_are_not() {
         ("\u{feff}a", "byte order mark"),
         ("a ", "space or tab"),
         ("\ta", "space or tab"),
+        ("cafe\u{301}", "accent"),
         ("a\r", "U+000D"),
         ("a\0", "U+0000"),
         ("a\u{a0}b", "U+00A0"),

@@ -123,6 +123,7 @@ fn check_line(line: &str) -> Result<(), String> {
     let (key, value) = line.split_once('=').unwrap_or((line, ""));
     // A path can have any character, and so can a URL's options.
     let names = match key.trim() {
+        "token-file" if value.trim().is_empty() => return Err("no file name".to_owned()),
         "token-file" | "local-reads" => "",
         _ => value.split('?').next().unwrap_or_default(),
     };

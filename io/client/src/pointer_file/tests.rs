@@ -153,6 +153,7 @@ fn line_that_would_be_misread_is_refused_with_its_cause() {
     for (text, problem) in [
         ("# Shop\rurl = quorate://a/b\r", "line 1 has a carriage return"),
         ("# Ada's\nprefer-server = \"regexp\"", "line 2 has quotes or a comment"),
+        ("token-file =", "line 1 has no file name"),
         ("deterministic = f # pure", "line 1 has quotes or a comment"),
     ] {
         assert!(Settings::of_text(text).is_err_and(|it| it.starts_with(problem)), "{text}");
