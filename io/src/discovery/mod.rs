@@ -9,6 +9,7 @@ mod ec2;
 pub(crate) mod http;
 mod kubernetes;
 mod poller;
+mod srv_query;
 
 use std::fmt::Debug;
 use std::net::SocketAddr;

@@ -73,6 +73,34 @@ fn a_truncated_srv_response_is_fetched_over_tcp() {
 }
 
 #[test]
+fn srv_lookups_find_all_records_whatever_the_server_does_over_udp() {
+    let lab = network();
+    let script = lab.file("name_server.py", include_str!("name_server.py"));
+    let _server = start_server(&lab, "python", &script);
+    let cases = [(5, "consul"), (200, "consul"), (5, "old"), (5, "lossy")];
+    let probes = cases.map(|(count, kind)| {
+        let variable = discover(&format!("srv:{count}.{kind}.test"));
+        (probe(&lab, &format!("{kind}{count}"), &[variable]), count)
+    });
+    for (probe, count) in &probes {
+        wait_for_addresses(probe, *count);
+    }
+}
+
+#[test]
+fn srv_targets_do_not_go_through_the_search_list() {
+    let lab = network();
+    let node = || probe(&lab, "srv", &[discover("srv:_db._tcp.test.")]);
+    // The launcher creates the file.
+    launcher(&lab, &[]);
+    let resolver = format!("nameserver {SERVER_IP}\nsearch wild\noptions ndots:5\n");
+    std::fs::write(lab.path("resolv.conf"), resolver).unwrap();
+    // The wildcard would give both targets the same address.
+    let _server = dnsmasq(&lab, &addresses(2, 0), "--address=/wild/10.77.0.9");
+    wait_for_addresses(&node(), 2);
+}
+
+#[test]
 fn empty_and_malformed_responses_prevent_bootstrap() {
     let lab = network();
     let server = dnsmasq(&lab, &addresses(1, 0), "");
