@@ -13,9 +13,9 @@ use tracing::{info, warn};
 use super::{LookupResult, Provider, Sources};
 use crate::config::ConfigLimits;
 
-/// The interval after a changed result, because changes come in bursts. It then doubles.
+/// The interval after a new address or a new error, because changes come in bursts. It then doubles.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// The interval while the result stays the same.
+/// The interval while the results have nothing new.
 const INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Each lookup occupies a thread.
 const CONCURRENT_LOOKUPS: usize = 16;
@@ -84,7 +84,7 @@ async fn poll_source(
     changes: mpsc::Sender<(usize, LookupResult)>,
 ) {
     let mut previous = None;
-    let mut interval = INTERVAL_MIN;
+    let mut pace = Pace::default();
     loop {
         let permit = permits.acquire().await;
         let provider = provider.clone();
@@ -96,14 +96,60 @@ async fn poll_source(
             addresses.sort_unstable();
             addresses.dedup();
         }
+        let interval = pace.interval_after(&result);
         if previous.as_ref() != Some(&result) {
-            interval = INTERVAL_MIN;
             previous = Some(result.clone());
             if changes.send((index, result)).await.is_err() {
                 return;
             }
         }
         tokio::time::sleep(interval).await;
-        interval = (interval * 2).min(INTERVAL_MAX);
+    }
+}
+
+/// Chooses the intervals between the lookups of one source.
+#[derive(Default)]
+struct Pace {
+    interval: Duration,
+    /// The error of the last lookup.
+    error: Option<String>,
+    /// The addresses of earlier lookups. Consul and Route 53 answer each query with a few random ones
+    /// of a name's addresses, so a result that only differs from the last is no news.
+    seen: BTreeSet<SocketAddr>,
+}
+
+impl Pace {
+    fn interval_after(&mut self, result: &LookupResult) -> Duration {
+        // Addresses come and go over the years.
+        if self.seen.len() > 2 * ConfigLimits::CANDIDATES {
+            self.seen.clear();
+        }
+        let known = self.seen.len();
+        self.seen.extend(result.iter().flatten().take(ConfigLimits::CANDIDATES));
+        let error = result.as_ref().err().cloned();
+        let is_news = self.seen.len() > known || error != self.error;
+        self.error = error;
+        let doubled = (self.interval * 2).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        self.interval = if is_news { INTERVAL_MIN } else { doubled };
+        self.interval
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn random_subsets_of_known_addresses_do_not_speed_up_polling() {
+        let hosts = |hosts: [u8; 3]| Ok(hosts.map(|n| ([10, 0, 0, n], 1).into()).to_vec());
+        let mut pace = Pace::default();
+        let subsets = (0..10).map(|n| [n % 5, (n + 1) % 5, (n + 2) % 5]);
+        let intervals = Vec::from_iter(subsets.map(|it| pace.interval_after(&hosts(it))));
+        assert_eq!((intervals[2], intervals[9]), (INTERVAL_MIN, INTERVAL_MAX));
+        assert_eq!(pace.interval_after(&hosts([0, 1, 5])), INTERVAL_MIN);
+        let failure = Err("no response".to_owned());
+        let results = [&failure, &failure, &hosts([0, 1, 2])];
+        let intervals = results.map(|result| pace.interval_after(result));
+        assert_eq!(intervals, [INTERVAL_MIN, INTERVAL_MIN * 2, INTERVAL_MIN]);
     }
 }
