@@ -144,10 +144,10 @@ fn empty_file_uses_defaults_and_multicast() {
 
 #[test]
 fn empty_block_without_the_enabled_attribute_is_disabled() {
-    let inner = "<join><multicast/><tcp-ip/><aws/></join><interfaces/><symmetric-encryption/>";
+    let inner = "<join><tcp-ip/><aws/></join><interfaces/><symmetric-encryption/>";
     let (config, _) = read(&in_network(inner));
     let network = &config.network;
-    assert!(!network.join.multicast.enabled && !network.join.tcp_ip.enabled);
+    assert!(network.join.providers.is_empty() && !network.join.tcp_ip.enabled);
     assert!(!network.interfaces.enabled && !network.encryption.enabled);
 }
 
