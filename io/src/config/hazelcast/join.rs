@@ -33,6 +33,8 @@ pub(super) struct JoinParser {
     seen: BTreeMap<String, u32>,
     /// Whether `<auto-detection>` is enabled; `None` without that element.
     auto_detection: Option<bool>,
+    /// Whether `<multicast>` has `enabled="false"`.
+    is_multicast_off: bool,
 }
 
 impl JoinParser {
@@ -43,6 +45,7 @@ impl JoinParser {
                 "multicast" => {
                     check_unique(&child, &mut self.seen)?;
                     self.join.multicast = multicast(&child, notes)?;
+                    self.is_multicast_off = child.element.is_disabled();
                     self.check_single_method(&child, self.join.multicast.enabled)?;
                 }
                 "tcp-ip" => {
@@ -136,12 +139,11 @@ impl JoinParser {
         if self.enabled.is_some() {
             return self.join;
         }
-        let has_multicast = self.seen.contains_key("multicast");
-        if !has_multicast {
+        if !self.seen.contains_key("multicast") {
             self.join.multicast = Multicast::orientdb();
         }
         self.join.auto_detect = self.auto_detection == Some(true);
-        self.join.multicast.enabled = self.auto_detection.unwrap_or(!has_multicast);
+        self.join.multicast.enabled = self.auto_detection.unwrap_or(!self.is_multicast_off);
         if !self.join.multicast.enabled {
             notes.warn(network.location(), "no discovery method is enabled in <join>");
         }
@@ -155,7 +157,8 @@ fn seconds(number: u32) -> Duration {
 
 fn multicast(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
     check_attributes(node, &["enabled", "loopbackmodeenabled"])?;
-    let enabled = is_enabled(node)?;
+    // Unlike the other methods, it is on by default. An empty element yields to one that is enabled.
+    let enabled = bool_attribute(node, "enabled")?.unwrap_or(!node.element.children.is_empty());
     let loopback = bool_attribute(node, "loopbackmodeenabled")?.unwrap_or(false);
     let parsed = lenient_if_disabled(enabled, multicast_content(node, notes), notes)?;
     Ok(Multicast { enabled, loopback, ..parsed.unwrap_or_default() })

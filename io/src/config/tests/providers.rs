@@ -90,6 +90,9 @@ fn multicast_is_the_default_and_auto_detection_yields_to_an_explicit_method() {
     for (content, multicast, auto_detect) in [
         ("<tcp-ip enabled='false'/>", true, false),
         ("<multicast enabled='false'/>", false, false),
+        ("<multicast/>", true, false),
+        ("<multicast><multicast-port>7</multicast-port></multicast>", true, false),
+        ("<multicast/><aws enabled='true'/>", false, false),
         ("<auto-detection enabled='false'/>", false, false),
         (&format!("{auto}<multicast enabled='false'/>"), true, true),
         (&format!("{auto}<multicast enabled='true'/>"), true, false),
