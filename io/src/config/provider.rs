@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::members::{is_host_name, split_port};
 use super::secret::Secret;
+use super::variables::Variables;
 
 /// The longest timeout in a provider's options: one day. An error message repeats the number.
 const SECONDS_MAX: u64 = 86_400;
@@ -139,6 +140,23 @@ impl ProviderOptions {
         self.values.insert(key.to_owned(), value.trim().to_owned());
     }
 
+    /// Applies the variables that override the options of `<kubernetes>` in Hazelcast, such as
+    /// `hazelcast.kubernetes.service-dns` or `HAZELCAST_KUBERNETES_SERVICE_DNS`. Returns their names.
+    pub(super) fn override_kubernetes(&mut self, variables: &Variables<'_>) -> Vec<String> {
+        // Reading no options lists all the keys.
+        let mut empty = Self::default();
+        let _ = ProviderConfig::kubernetes(&mut empty);
+        let applied = empty.known.into_iter().filter_map(|key| {
+            let dotted = format!("hazelcast.kubernetes.{key}");
+            let upper = dotted.to_ascii_uppercase().replace(['.', '-'], "_");
+            let mut names = [dotted, upper].into_iter();
+            let (value, name) = names.find_map(|name| Some((variables.get(&name)?, name)))?;
+            self.insert(key, &value);
+            Some(name)
+        });
+        applied.collect()
+    }
+
     /// Whether `key` was given and has not been read.
     pub(super) fn contains(&self, key: &str) -> bool {
         self.values.contains_key(key)
@@ -243,6 +261,16 @@ impl ProviderConfig {
             connect_timeout: options.take_seconds("connection-timeout-seconds")?,
             read_timeout: options.take_seconds("read-timeout-seconds")?,
         }))
+    }
+
+    /// The Kubernetes provider that `<auto-detection>` selects, which only variables configure.
+    ///
+    /// # Errors
+    /// A variable has an invalid value.
+    pub fn detected_kubernetes(variables: &Variables<'_>) -> Result<Self, String> {
+        let mut options = ProviderOptions::default();
+        let names = options.override_kubernetes(variables);
+        Self::kubernetes(&mut options).map_err(|reason| format!("{}: {reason}", names.join(", ")))
     }
 
     /// Reads the options of `<kubernetes>`.

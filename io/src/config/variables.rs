@@ -34,6 +34,11 @@ impl<'a> Variables<'a> {
         Variables { lookup: &|_| None }
     }
 
+    /// The value of a variable, unless it is undefined or empty.
+    pub(super) fn get(&self, name: &str) -> Option<String> {
+        (self.lookup)(name).filter(|value| !value.is_empty())
+    }
+
     /// Replaces each `${name}`, without expanding the substituted text again. An unterminated
     /// reference is left unchanged with a warning.
     ///

@@ -8,6 +8,7 @@ use super::super::error::{ConfigError, ConfigLimits};
 use super::super::members::{MEMBER_SYNTAX, Member, Members};
 use super::super::note::Notes;
 use super::super::provider::{ProviderConfig, ProviderOptions};
+use super::super::variables::Variables;
 use super::super::xml::XmlNode;
 use super::elements::{
     attribute_number, bool_attribute, check_attributes, check_unique, is_enabled,
@@ -24,8 +25,8 @@ const TIMEOUT_RANGE: std::ops::RangeInclusive<u32> = 1..=86_400;
 
 /// Accumulates the `<join>` elements of a `<network>`. As in Hazelcast, later ones add to earlier
 /// ones.
-#[derive(Default)]
-pub(super) struct JoinParser {
+pub(super) struct JoinParser<'v> {
+    variables: &'v Variables<'v>,
     join: Join,
     /// The name of the enabled discovery element.
     enabled: Option<String>,
@@ -37,7 +38,12 @@ pub(super) struct JoinParser {
     is_multicast_off: bool,
 }
 
-impl JoinParser {
+impl<'v> JoinParser<'v> {
+    pub(super) fn new(variables: &'v Variables<'v>) -> Self {
+        let (join, seen) = Default::default();
+        Self { variables, join, enabled: None, seen, auto_detection: None, is_multicast_off: false }
+    }
+
     pub(super) fn read(&mut self, node: &XmlNode<'_>, notes: &mut Notes) -> Result<()> {
         check_attributes(node, &[])?;
         for child in node.children() {
@@ -86,9 +92,10 @@ impl JoinParser {
             return Ok(());
         }
         self.check_single_method(node, true)?;
+        let is_kubernetes = matches!(kind, "kubernetes" | "HazelcastKubernetesDiscoveryStrategy");
         let parse_options = match kind {
             "aws" | "AwsDiscoveryStrategy" => ProviderConfig::ec2,
-            "kubernetes" | "HazelcastKubernetesDiscoveryStrategy" => ProviderConfig::kubernetes,
+            _ if is_kubernetes => ProviderConfig::kubernetes,
             _ => {
                 let location = node.location();
                 return Err(ConfigError::UnsupportedJoinMethod { location, instead: SUPPORTED });
@@ -108,7 +115,17 @@ impl JoinParser {
         for (key, child) in &settings {
             options.insert(key, child.text());
         }
-        let invalid = |reason| ConfigError::Provider { location: node.location(), reason };
+        let mut overrides = String::new();
+        if is_kubernetes {
+            for name in options.override_kubernetes(self.variables) {
+                notes.info(node.location(), format!("the variable {name} overrides the file"));
+                overrides += &format!("; the variable {name} is set");
+            }
+        }
+        let invalid = |reason: String| ConfigError::Provider {
+            location: node.location(),
+            reason: reason + &overrides,
+        };
         self.join.providers.push(parse_options(&mut options).map_err(invalid)?);
         match settings.iter().find(|(key, _)| options.contains(key)) {
             Some((key, child)) => {

@@ -47,7 +47,7 @@ impl Hazelcast {
             let location = Location { file, line, path: node.name().to_owned() };
             return Err(ConfigError::WrongRoot { location, found: node.name().to_owned() });
         }
-        let hazelcast = parse::hazelcast(&node, &mut notes)?;
+        let hazelcast = parse::hazelcast(&node, variables, &mut notes)?;
         Ok((hazelcast, notes.finish()))
     }
 }

@@ -13,6 +13,7 @@ use crate::config::note::Notes;
 use crate::config::ports::{PORTS_SYNTAX, merge_ranges, parse_outbound_ports};
 use crate::config::public_address::PublicAddress;
 use crate::config::secret::Secret;
+use crate::config::variables::Variables;
 use crate::config::xml::XmlNode;
 
 /// Children of `<hazelcast>` that may occur only once, as in Hazelcast 3.6 to 3.12.
@@ -37,7 +38,7 @@ const IRRELEVANT_ELEMENTS: [&str; 39] = [
 /// The longest group name. `--group` has the same limit, and an error message repeats the number.
 const GROUP_NAME_BYTES_MAX: usize = 255;
 
-pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelcast> {
+pub(super) fn hazelcast(root: &XmlNode<'_>, variables: &Variables<'_>, notes: &mut Notes) -> Result<Hazelcast> {
     let mut seen = BTreeMap::new();
     let mut config = Hazelcast::default();
     check_attributes(root, &["id"])?;
@@ -47,7 +48,7 @@ pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelca
         }
         match child.name() {
             "group" => config.group = group(&child, notes)?,
-            "network" => config.network = network(&child, notes)?,
+            "network" => config.network = network(&child, variables, notes)?,
             "properties" => config.properties = properties::read(&child, notes)?,
             name if IRRELEVANT_ELEMENTS.contains(&name) => {
                 notes.info(child.location(), "ignored: not used by Quorate");
@@ -100,10 +101,10 @@ fn group(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Group> {
     Ok(group)
 }
 
-fn network(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Network> {
+fn network(node: &XmlNode<'_>, variables: &Variables<'_>, notes: &mut Notes) -> Result<Network> {
     let mut network = Network::default();
     let mut seen = BTreeMap::new();
-    let mut joins = join::JoinParser::default();
+    let mut joins = join::JoinParser::new(variables);
     check_attributes(node, &[])?;
     for child in node.children() {
         if child.name() != "join" {

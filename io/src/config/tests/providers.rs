@@ -42,6 +42,27 @@ fn flag_element_and_strategy_forms_are_equivalent() {
 }
 
 #[test]
+fn variables_override_the_kubernetes_settings_of_a_file() {
+    let providers = |content: &str, variables: &Variables<'_>| {
+        let xml = format!(
+            "<hazelcast><network><join><kubernetes enabled='true'>{content}</kubernetes></join>\
+             </network></hazelcast>"
+        );
+        let parsed = Hazelcast::parse("x.xml", xml.as_bytes(), variables);
+        parsed.map(|(file, _)| file.network.join.providers).map_err(|error| error.to_string())
+    };
+    for name in ["hazelcast.kubernetes.service-dns", "HAZELCAST_KUBERNETES_SERVICE_DNS"] {
+        let lookup = |wanted: &str| Some(if wanted == name { "given" } else { "" }.to_owned());
+        let variables = &Variables::new(&lookup);
+        let file = "<service-dns>file</service-dns><service-port>7</service-port>";
+        assert_eq!(providers(file, variables), Ok(vec!["dns:given:7".parse().unwrap()]));
+        assert_eq!(ProviderConfig::detected_kubernetes(variables), "dns:given".parse());
+        let conflict = providers("<service-name>a</service-name>", variables).unwrap_err();
+        assert!(conflict.contains("only one of") && conflict.contains(name), "{conflict}");
+    }
+}
+
+#[test]
 fn tags_and_labels_are_paired_by_position() {
     let filters = |options| -> Vec<String> {
         ec2(options).filters.iter().map(|(name, value)| format!("{name}={value}")).collect()

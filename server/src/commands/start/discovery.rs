@@ -1,7 +1,7 @@
 //! Chooses the discovery sources from `--join`, `--discover` and the configuration file.
 
 use quorate_core::node::SeedSourceKind;
-use quorate_io::config::{Interfaces, Member, Members, Settings};
+use quorate_io::config::{Interfaces, Member, Members, ProviderConfig, Settings, Variables};
 use quorate_io::discovery::{Sources, detect_provider};
 use tracing::info;
 
@@ -38,7 +38,13 @@ pub(super) fn configure(args: &Start, settings: &mut Settings) -> Result<(), Fai
             return Ok(());
         };
         info!("<auto-detection> found a cloud environment; multicast is not used");
-        providers.push(detected);
+        providers.push(match detected {
+            ProviderConfig::Kubernetes(_) => {
+                ProviderConfig::detected_kubernetes(&Variables::environment())
+                    .map_err(Failure::Usage)?
+            }
+            other => other,
+        });
     }
     settings.multicast = None;
     settings.providers = providers;
