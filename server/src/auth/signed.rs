@@ -1,4 +1,4 @@
-//! Signed tokens: JSON Web Tokens (RFC 7519) with an Ed25519 signature (RFC 8037).
+//! Signed tokens: JSON Web Tokens (RFC 7519) with an Ed25519 signature (RFC 8037, RFC 9864).
 //!
 //! The claims that name databases are those of sqld: `id` with `a`, or `p`, which takes precedence
 //! (`libsql-server/src/auth/user_auth_strategies/jwt.rs` in github.com/tursodatabase/libsql). sqld
@@ -10,14 +10,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, DecodingKey, Validation, signature};
 use quorate_core::configuration::{
     Caller, Configuration, Grants, HostState, PublicKey, TokenHash, UserRole,
 };
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tokio_rustls::rustls::pki_types::SubjectPublicKeyInfoDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
@@ -83,9 +81,11 @@ impl SignedTokenVerifier {
         if let Some(caller) = verified().get(&hash) {
             return Ok(Arc::clone(caller));
         }
-        let mut keys = HostState::of(config).signed_tokens.keys();
-        let found = keys.find_map(|(_, key)| Some((key, decode(token, key)?)));
-        let (key, claims) = found.ok_or(AuthError::InvalidCredentials)?;
+        let signed = SignedToken::parse(token).ok_or(AuthError::InvalidCredentials)?;
+        signed.header.check().map_err(AuthError::SignedToken)?;
+        let mut keys = HostState::of(config).signed_tokens.keys().map(|(_, key)| key);
+        let key = keys.find(|key| signed.is_signed_by(key)).ok_or(AuthError::InvalidCredentials)?;
+        let claims = serde_json::from_slice::<Claims>(&signed.claims).map_err(|it| it.to_string());
         let caller = claims.and_then(|claims| claims.into_caller(key, now));
         let caller = Arc::new(caller.map_err(AuthError::SignedToken)?);
         let mut verified = verified();
@@ -97,22 +97,49 @@ impl SignedTokenVerifier {
     }
 }
 
-/// The claims of a token, or what is wrong with them. `None` if `key` has not signed it.
-fn decode(token: &str, key: PublicKey) -> Option<Result<Claims, String>> {
-    // Fails if the provider is already installed.
-    let _ = RING.install_default();
-    let mut validation = Validation::new(Algorithm::EdDSA);
-    // Expiry is checked on every use instead.
-    validation.required_spec_claims.clear();
-    (validation.validate_exp, validation.validate_nbf) = (false, true);
-    validation.leeway = NOT_BEFORE_LEEWAY;
-    match jsonwebtoken::decode(token, &DecodingKey::from_ed_der(&key.0), &validation) {
-        Ok(data) => Some(serde_json::from_value(data.claims).map_err(|error| error.to_string())),
-        Err(error) => Some(Err(match error.kind() {
-            ErrorKind::ImmatureSignature => "it is not valid yet (claim \"nbf\")".to_owned(),
-            ErrorKind::InvalidAudience => "it is meant for an audience (claim \"aud\")".to_owned(),
-            _ => return None,
-        })),
+/// The parts of a token (RFC 7515, section 7.1). The `jsonwebtoken` crate cannot read a header with the
+/// algorithm `Ed25519`.
+struct SignedToken<'t> {
+    header: Header,
+    /// JSON text, which is parsed only once the signature is verified.
+    claims: Vec<u8>,
+    /// The text that the signature covers.
+    message: &'t str,
+    signature: Vec<u8>,
+}
+
+impl<'t> SignedToken<'t> {
+    fn parse(token: &'t str) -> Option<Self> {
+        let (message, signature) = token.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        let [header, claims, signature] = [header, claims, signature].map(|it| BASE64.decode(it).ok());
+        let header = serde_json::from_slice(&header?).ok()?;
+        Some(Self { header, claims: claims?, message, signature: signature? })
+    }
+
+    fn is_signed_by(&self, key: &PublicKey) -> bool {
+        let key = UnparsedPublicKey::new(&ED25519, &key.0);
+        key.verify(self.message.as_bytes(), &self.signature).is_ok()
+    }
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    /// Extensions that the recipient must understand.
+    crit: Option<IgnoredAny>,
+}
+
+impl Header {
+    /// The header only decides whether a token is refused, never how it is verified.
+    fn check(&self) -> Result<(), String> {
+        if !matches!(self.alg.as_str(), "EdDSA" | "Ed25519") {
+            return Err("its algorithm is neither Ed25519 nor EdDSA (header \"alg\")".to_owned());
+        }
+        if self.crit.is_some() {
+            return Err("it requires an extension (header \"crit\")".to_owned());
+        }
+        Ok(())
     }
 }
 
@@ -128,6 +155,8 @@ struct Claims {
     /// Times may have fractions (RFC 7519, section 2).
     iat: Option<f64>,
     exp: Option<f64>,
+    nbf: Option<f64>,
+    aud: Option<IgnoredAny>,
 }
 
 /// `roa` and `rwa` also allow `ATTACH` in sqld.
@@ -157,6 +186,13 @@ struct Namespaces {
 impl Claims {
     fn into_caller(self, key: PublicKey, now: u64) -> Result<Caller, String> {
         use UserRole::{Reader, Writer};
+        let latest_start = Duration::from_secs(now + NOT_BEFORE_LEEWAY).as_secs_f64();
+        if self.nbf.is_some_and(|start| start > latest_start) {
+            return Err("it is not valid yet (claim \"nbf\")".to_owned());
+        }
+        if self.aud.is_some() {
+            return Err("it is meant for an audience (claim \"aud\")".to_owned());
+        }
         let grants: Grants = match self.p {
             Some(Permissions { ro, roa, rw, rwa }) => {
                 let names = |(list, role): (Option<Namespaces>, UserRole)| {
@@ -200,28 +236,6 @@ fn caller_name(subject: &str) -> String {
 /// Rounds a time down. One that is out of range counts as long ago.
 fn whole_seconds(time: f64) -> u64 {
     Duration::try_from_secs_f64(time).unwrap_or_default().as_secs()
-}
-
-/// Lets the library verify signatures with ring, which is already part of the binary.
-static RING: CryptoProvider = CryptoProvider {
-    signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
-    verifier_factory: |_, key| Ok(Box::new(Ed25519(key.try_get_as_bytes()?.to_vec()))),
-    key_utils: KeyUtils::new_unimplemented(),
-};
-
-struct Ed25519(Vec<u8>);
-
-impl signature::Verifier<Vec<u8>> for Ed25519 {
-    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
-        let key = UnparsedPublicKey::new(&ED25519, &self.0);
-        key.verify(message, signature).map_err(|_| signature::Error::new())
-    }
-}
-
-impl JwtVerifier for Ed25519 {
-    fn algorithm(&self) -> Algorithm {
-        Algorithm::EdDSA
-    }
 }
 
 #[cfg(test)]

@@ -329,7 +329,11 @@ fn node_with_key() -> (Fixture, Ed25519KeyPair) {
 }
 
 fn sign(pair: &Ed25519KeyPair, claims: &Value) -> String {
-    let parts = [&json!({ "alg": "EdDSA" }), claims];
+    sign_with_header(pair, &json!({ "alg": "EdDSA" }), claims)
+}
+
+fn sign_with_header(pair: &Ed25519KeyPair, header: &Value, claims: &Value) -> String {
+    let parts = [header, claims];
     let message = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     bearer(&format!("{message}.{}", URL_SAFE_NO_PAD.encode(pair.sign(message.as_bytes()))))
 }
@@ -367,6 +371,23 @@ fn claims_of_a_signed_token_decide_its_access() {
     let stranger = Ed25519KeyPair::from_seed_unchecked(&[2; 32]).unwrap();
     let forged = sign(&stranger, &json!({ "id": "demo", "exp": exp }));
     assert_eq!(node.level("10.0.0.2", &forged), "InvalidCredentials");
+}
+
+#[test]
+fn signed_token_may_use_either_name_of_its_algorithm() {
+    let (node, pair) = node_with_key();
+    let claims = json!({ "id": "demo", "exp": unix_time() + 600 });
+    for (header, expected) in [
+        (json!({ "alg": "Ed25519", "typ": "JWT", "kid": "app" }), "Write"),
+        (json!({ "alg": "EdDSA" }), "Write"),
+        (json!({ "alg": "RS256" }), "its algorithm"),
+        (json!({ "alg": "none" }), "its algorithm"),
+        (json!({ "alg": "Ed25519", "crit": ["b64"], "b64": false }), "extension"),
+        (json!({}), "InvalidCredentials"),
+    ] {
+        let level = node.level("10.0.0.2", &sign_with_header(&pair, &header, &claims));
+        assert!(level.contains(expected), "{header}: {level}");
+    }
 }
 
 #[test]
