@@ -112,7 +112,8 @@ impl<'t> SignedToken<'t> {
     fn parse(token: &'t str) -> Option<Self> {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
-        let [header, claims, signature] = [header, claims, signature].map(|it| BASE64.decode(it).ok());
+        let [header, claims, signature] =
+            [header, claims, signature].map(|it| BASE64.decode(it).ok());
         let header = serde_json::from_slice(&header?).ok()?;
         Some(Self { header, claims: claims?, message, signature: signature? })
     }

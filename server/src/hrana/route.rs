@@ -11,7 +11,8 @@ use percent_encoding::percent_decode_str;
 /// The operation that a libSQL driver selects with the method and path of its request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Endpoint {
-    /// `GET v1`, `v2` or `v3`: checks whether the version is supported.
+    /// `GET v1`, `v2` or `v3`: checks whether the version is supported. `GET health`: checks whether
+    /// the server runs.
     Probe,
     /// `POST v1/execute`: runs one statement.
     Execute,
@@ -124,7 +125,7 @@ impl HranaRoute {
 
 fn endpoint(parts: &[&str]) -> Option<Endpoint> {
     match parts {
-        ["v1" | "v2" | "v3"] => Some(Endpoint::Probe),
+        ["v1" | "v2" | "v3" | "health"] => Some(Endpoint::Probe),
         ["v1", "execute"] => Some(Endpoint::Execute),
         ["v1", "batch"] => Some(Endpoint::Batch),
         [version @ ("v2" | "v3"), "pipeline"] => {
@@ -154,6 +155,8 @@ mod tests {
             ("/db/demo/v1/execute/", named("demo"), Endpoint::Execute),
             ("/db/d%65mo/v1/batch", named("demo"), Endpoint::Batch),
             ("/db/demo/v2", named("demo"), Endpoint::Probe),
+            ("/health", Default, Endpoint::Probe),
+            ("/db/demo/health", named("demo"), Endpoint::Probe),
             ("/v3/", Default, Endpoint::Probe),
             ("/v2/pipeline", Default, pipeline(false)),
             ("/db/v2/pipeline", dropped(None), pipeline(false)),

@@ -361,6 +361,7 @@ fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
         ("POST", "/db/demo/v2/pipeline", &pipeline("SELEC 7"), 200, "syntax error"),
         ("POST", "/v2/pipeline", &select, 200, "\"7\""),
         ("GET", "/db/demo/v3", "", 200, "Hrana"),
+        ("GET", "/health", "", 200, ""),
         ("GET", "/healthz", "", 200, "ok"),
         ("GET", "/readyz", "", 200, "true"),
         ("GET", "/layout", "", 200, "\"databases\":[\"demo\"]"),

@@ -38,7 +38,11 @@ const IRRELEVANT_ELEMENTS: [&str; 39] = [
 /// The longest group name. `--group` has the same limit, and an error message repeats the number.
 const GROUP_NAME_BYTES_MAX: usize = 255;
 
-pub(super) fn hazelcast(root: &XmlNode<'_>, variables: &Variables<'_>, notes: &mut Notes) -> Result<Hazelcast> {
+pub(super) fn hazelcast(
+    root: &XmlNode<'_>,
+    variables: &Variables<'_>,
+    notes: &mut Notes,
+) -> Result<Hazelcast> {
     let mut seen = BTreeMap::new();
     let mut config = Hazelcast::default();
     check_attributes(root, &["id"])?;
