@@ -33,6 +33,10 @@ pub(crate) fn placeholder(rows: SpooledRows) -> String {
     format!("\t{}\t", serde_json::to_string(&rows).unwrap_or_default())
 }
 
+/// The text that stands for the number of rows of the preceding [`placeholder`], which a spool's handle
+/// does not tell.
+pub(crate) const ROW_COUNT_PLACEHOLDER: &str = "\t\t";
+
 /// A JSON array that contains only a [`placeholder`].
 pub(crate) fn array_placeholder(rows: SpooledRows) -> Box<RawValue> {
     let array = RawValue::from_string(format!("[{}]", placeholder(rows)));
@@ -101,7 +105,7 @@ impl HeldResults {
 
     /// Returns `template` with its placeholders expanded.
     pub(crate) fn expand(self, template: Vec<u8>, format: &'static RowFormat) -> JsonStream {
-        JsonStream { template: template.into(), held: self, format, rows: None }
+        JsonStream { template: template.into(), held: self, format, rows: None, row_count: 0 }
     }
 
     /// Builds a response from the serialization of `body`.
@@ -146,6 +150,8 @@ pub(crate) struct JsonStream {
     format: &'static RowFormat,
     /// The placeholder that is being expanded.
     rows: Option<RowRenderer>,
+    /// The number of rows in the last placeholder that was expanded.
+    row_count: u64,
 }
 
 impl JsonStream {
@@ -182,6 +188,7 @@ impl JsonStream {
                 if !chunk.is_empty() {
                     return Ok(Some(chunk.into()));
                 }
+                self.row_count = rows.writer.row_count;
                 self.rows = None;
             }
             if self.template.is_empty() {
@@ -189,6 +196,10 @@ impl JsonStream {
             }
             if self.template[0] != DELIMITER {
                 return Ok(Some(self.take_text()));
+            }
+            if self.template.starts_with(ROW_COUNT_PLACEHOLDER.as_bytes()) {
+                self.template = self.template.slice(ROW_COUNT_PLACEHOLDER.len()..);
+                return Ok(Some(self.row_count.to_string().into()));
             }
             self.template = self.template.slice(1..);
             let handle = serde_json::from_slice::<SpooledRows>(&self.take_text());
@@ -241,12 +252,13 @@ struct RowWriter {
     column: usize,
     /// Whether the previous cell was a part of the current value.
     within_value: bool,
-    is_first_row: bool,
+    /// The number of rows that have begun.
+    row_count: u64,
 }
 
 impl RowWriter {
     fn new(format: &'static RowFormat, width: usize) -> Self {
-        Self { format, width, column: 0, within_value: false, is_first_row: true }
+        Self { format, width, column: 0, within_value: false, row_count: 0 }
     }
 
     fn is_between_rows(&self) -> bool {
@@ -261,7 +273,8 @@ impl RowWriter {
             Cell::Null | Cell::Integer(_) | Cell::Real(_) => ("", ""),
         };
         if self.is_between_rows() {
-            if !std::mem::take(&mut self.is_first_row) {
+            self.row_count += 1;
+            if self.row_count > 1 {
                 out.extend_from_slice(format.separator.as_bytes());
             }
             out.extend_from_slice(format.row.0.as_bytes());

@@ -5,6 +5,7 @@
 //! [whole transaction](super::lookahead), it runs in a single round trip.
 
 use std::borrow::Cow;
+use std::time::Instant;
 
 use quorate_core::sql::{Statement, StatementKind};
 
@@ -122,10 +123,12 @@ pub(super) async fn run_prepared(
         let whole = executor
             .look_ahead(&statement, || upcoming(known, rest).chain(pipeline::upcoming(later)));
         let rolls_back = |place| rolls_back_after(known, rest, place);
+        let started = Instant::now();
         match executor.statement_of(whole, statement, &rolls_back).await {
             Ok(rows) => {
                 has_results |= !matches!(kind, Begin(_) | Rollback | ForeignKeys(_));
-                outcomes.push(StepOutcome::Done(StmtResult { rows, without_rows }));
+                let duration = started.elapsed();
+                outcomes.push(StepOutcome::Done(StmtResult { rows, without_rows, duration }));
             }
             Err(error) => {
                 statuses[outcomes.len()] = Status::Failed;

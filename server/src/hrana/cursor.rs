@@ -115,7 +115,7 @@ mod tests {
             ..Rows::default()
         };
         let steps = vec![
-            StepOutcome::Done(StmtResult { rows, without_rows: false }),
+            StepOutcome::Done(StmtResult { rows, ..StmtResult::default() }),
             StepOutcome::Skipped,
             StepOutcome::Failed(Error::new("SQLITE_ERROR", "no\nsuch")),
         ];

@@ -13,7 +13,7 @@ use super::proto::{
     BatchResult, Description, Error, PipelineResponse, StmtResult, StreamResponse, V1Response,
     WantedRows,
 };
-use crate::gateway::results::{RowFormat, placeholder, write_json};
+use crate::gateway::results::{ROW_COUNT_PLACEHOLDER, RowFormat, placeholder, write_json};
 
 /// The format of spooled rows, which equals that of inline rows.
 pub(super) const ROW_FORMAT: RowFormat = RowFormat {
@@ -129,7 +129,7 @@ impl Json for Column {
 }
 
 impl StmtResult {
-    /// Writes the last two fields of a result or of a cursor's `step_end`.
+    /// Writes the fields that a result shares with a cursor's `step_end`.
     pub(super) fn write_counters(&self, out: &mut Vec<u8>) {
         append!(out, br#","affected_row_count":"#, self.rows.affected);
         append!(out, br#","last_insert_rowid":"#, self.rows.last_insert_rowid.map(Decimal));
@@ -140,11 +140,16 @@ impl Json for StmtResult {
     fn write(&self, out: &mut Vec<u8>) {
         append!(out, br#"{"cols":"#, self.rows.columns, br#","rows":"#);
         match self.wanted_rows() {
-            WantedRows::Inline(rows) => rows.write(out),
-            WantedRows::Spooled(rows) => out.extend(format!("[{}]", placeholder(rows)).bytes()),
+            WantedRows::Inline(rows) => append!(out, rows, br#","rows_read":"#, rows.len()),
+            WantedRows::Spooled(rows) => {
+                let rows = placeholder(rows);
+                out.extend(format!(r#"[{rows}],"rows_read":{ROW_COUNT_PLACEHOLDER}"#).bytes());
+            }
         }
         self.write_counters(out);
-        out.push(b'}');
+        let milliseconds = self.duration.as_micros() as f64 / 1000.0;
+        append!(out, br#","rows_written":"#, self.rows.affected);
+        append!(out, br#","query_duration_ms":"#, milliseconds, b"}");
     }
 }
 
@@ -216,11 +221,15 @@ mod tests {
         let mut result = StmtResult::default();
         result.rows.columns = vec![Column { name: "\"\t".to_owned(), decltype: None }];
         (result.rows.rows, result.rows.last_insert_rowid) = (vec![vec![Value::Null]; 2], Some(-1));
+        result.duration = std::time::Duration::from_micros(1500);
         let result_json = json!({
             "cols": [{ "name": "\"\t", "decltype": null }],
             "rows": [[{ "type": "null" }], [{ "type": "null" }]],
             "affected_row_count": 0,
             "last_insert_rowid": "-1",
+            "rows_read": 2,
+            "rows_written": 0,
+            "query_duration_ms": 1.5,
         });
         let batch = BatchResult {
             step_results: vec![Some(result), None],

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::iter;
+use std::time::Instant;
 
 use quorate_core::sql::{Statement, lexer};
 
@@ -65,8 +66,10 @@ impl PreparedRequest {
             }
             Self::Execute { statement, without_rows } => {
                 let whole = executor.look_ahead(&statement, || upcoming(later));
+                let started = Instant::now();
                 let rows = executor.statement_of(whole, statement, &|_| false).await?;
-                StreamResponse::Execute { result: StmtResult { rows, without_rows } }
+                let duration = started.elapsed();
+                StreamResponse::Execute { result: StmtResult { rows, without_rows, duration } }
             }
             Self::Batch(steps) => {
                 let outcomes = Box::pin(batch::run_prepared(executor, steps, later)).await?;

@@ -7,6 +7,8 @@
 //! Tagged objects are parsed through flat structs. Serde's `tag` and `flatten` attributes would
 //! first copy each object into a tree of values, once per level of nesting.
 
+use std::time::Duration;
+
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
@@ -350,6 +352,8 @@ pub(super) struct StmtResult {
     pub(super) rows: Rows,
     /// The client set `want_rows` to false.
     pub(super) without_rows: bool,
+    /// How long the gateway waited for the result.
+    pub(super) duration: Duration,
 }
 
 /// The rows to send for a statement.

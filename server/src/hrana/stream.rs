@@ -301,8 +301,9 @@ impl<'r> StreamExecutor<'r> {
     pub(super) async fn execute(&mut self, stmt: Stmt) -> Result<StmtResult, Error> {
         let without_rows = stmt.want_rows == Some(false);
         let statement = self.prepare(stmt)?;
+        let started = std::time::Instant::now();
         let rows = self.statement(statement).await?;
-        Ok(StmtResult { rows, without_rows })
+        Ok(StmtResult { rows, without_rows, duration: started.elapsed() })
     }
 
     /// Returns a statement's parameters, columns and kind without running it.

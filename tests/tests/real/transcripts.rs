@@ -28,7 +28,8 @@ const DIGEST_ABOVE_BYTES: usize = 2000;
 /// Fields whose values vary between runs. A request can use the latest value as `$NAME`.
 const VARIABLE_FIELDS: [&str; 4] = ["baton", "token", "session", "lsn"];
 /// Patterns of text that varies between runs or places, and their replacements.
-const VARIABLE_TEXT: [(&str, &str); 4] = [
+const VARIABLE_TEXT: [(&str, &str); 5] = [
+    (r#"(query_duration_ms\\?":)[\d.]+"#, "${1}$$time"),
     (r"\b[a-z]+_at_(owner|replica|proxy)\b", "$$db"),
     (r"node '[^']+'", "node '$$node'"),
     (r"\bentry \d+(\.\d+)?", "entry $$lsn"),
@@ -418,6 +419,12 @@ fn abbreviate(value: &mut Value) {
     }
     let Value::Object(fields) = value else { return };
     if fields.contains_key("affected_row_count") {
+        // The statistics repeat other fields. A cursor's `step_end` has none.
+        if let Some(rows) = fields.get("rows").and_then(Value::as_array).map(Vec::len) {
+            assert_eq!(fields.remove("rows_read"), Some(rows.into()));
+            assert_eq!(fields.remove("rows_written").as_ref(), fields.get("affected_row_count"));
+            assert!(fields.remove("query_duration_ms").is_some_and(|time| time.is_f64()));
+        }
         fields.retain(|_, field| !field.is_null() && *field != 0 && *field != json!([]));
     }
     let field = |name: &str| fields.get(name).cloned().unwrap_or_default();
