@@ -1,7 +1,7 @@
 //! Resolves a node's HTTP endpoint and the TLS settings for connecting to it.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -145,12 +145,11 @@ pub(crate) fn running_node(data: &Path) -> Result<NodeInfo, Failure> {
 
 /// Returns the address to connect to for a listen address: a wildcard maps to loopback.
 pub(crate) fn connect_address(listening: SocketAddr) -> SocketAddr {
-    let host: IpAddr = match listening.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    SocketAddr::new(host, listening.port())
+    // `::` includes IPv4, and many containers have no `::1`.
+    match listening.ip().is_unspecified() {
+        true => SocketAddr::new(Ipv4Addr::LOCALHOST.into(), listening.port()),
+        false => listening,
+    }
 }
 
 fn is_loopback_host(host: &str) -> bool {
@@ -238,7 +237,7 @@ mod tests {
     fn wildcard_address_maps_to_loopback() {
         for (listening, expected) in [
             ("0.0.0.0:1", "127.0.0.1:1"),
-            ("[::]:1", "[::1]:1"),
+            ("[::]:1", "127.0.0.1:1"),
             ("10.0.0.1:1", "10.0.0.1:1"),
             ("127.0.0.2:1", "127.0.0.2:1"),
         ] {

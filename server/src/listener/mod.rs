@@ -229,6 +229,10 @@ fn ignore_new_connections(_: &TcpListener) {}
 /// Listens on exactly `address`, without trying another port if it is in use.
 pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // `::` stands for both families, whatever `net.ipv6.bindv6only` says.
+    if address.is_ipv6() && address.ip().is_unspecified() {
+        socket2::SockRef::from(&socket).set_only_v6(false)?;
+    }
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     let listener = socket.listen(LISTEN_BACKLOG)?;
