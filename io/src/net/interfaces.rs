@@ -60,6 +60,12 @@ pub(crate) fn list() -> io::Result<Vec<HostAddress>> {
     Ok(hosts)
 }
 
+/// The addresses of the interface called `name`, with the primary one first.
+#[must_use]
+pub fn interface_addresses(name: &str) -> Vec<IpAddr> {
+    list().into_iter().flatten().filter(|host| host.name == name).map(|host| host.ip).collect()
+}
+
 /// Selects the interfaces for multicast, each with its first matching address.
 ///
 /// - Bound to loopback: only the loopback interface.

@@ -33,7 +33,7 @@ pub use config::{
 };
 pub use credentials::{Credentials, EncryptionSettings};
 pub use events::{NetCounters, NetEvent, NetNotice};
-pub use interfaces::{has_only_ipv6, loopback_only};
+pub use interfaces::{has_only_ipv6, interface_addresses, loopback_only};
 pub use limits::{Source, evict};
 #[cfg(feature = "node")]
 pub(crate) use outbox::Outbox;

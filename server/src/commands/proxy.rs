@@ -1,7 +1,6 @@
 //! `quorate proxy`: flags and lifecycle. The handlers are in [`crate::proxy`].
 
 use std::io::Write as _;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use crate::api_client::NativeTarget;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::http::Tls;
-use crate::listener::{bind_exact, raise_open_files};
+use crate::listener::{ListenAddress, bind_exact, raise_open_files};
 use crate::proxy::ProxyState;
 use crate::shutdown::Phase;
 use crate::{plaintext, proxy};
@@ -46,9 +45,9 @@ token only on its node's host.
 On SIGTERM or SIGINT (Ctrl-C), /readyz fails at once. After --shutdown-delay the port closes, and
 in-flight requests get up to 15 seconds to finish.")]
 pub(crate) struct ProxyArgs {
-    /// Listen address: IP:PORT
+    /// Listen address: HOST:PORT with an IP address, a name or an interface, or :PORT for all addresses
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
-    listen: SocketAddr,
+    listen: ListenAddress,
     /// Lend the proxy's token to every client that can connect: other Unix users, and other hosts if
     /// --listen is not a loopback address
     #[arg(long)]
@@ -96,8 +95,8 @@ async fn serve(
 ) -> Result<(), Failure> {
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
     let is_exposed = tls.is_none()
-        && plaintext::check_listener("--listen", args.listen, args.target.allow_plaintext)?;
-    let listener = bind_exact(args.listen).await.map_err(|error| {
+        && plaintext::check_listener("--listen", args.listen.first, args.target.allow_plaintext)?;
+    let listener = bind_exact(&args.listen).await.map_err(|error| {
         Failure::Usage(format!(
             "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
              picks a free port and prints it",

@@ -1,16 +1,20 @@
 //! Binds the HTTP and client ports, and accepts connections within limits.
 
+mod address;
 mod slots;
 
+use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
+pub(crate) use self::address::{Listen, ListenAddress, local_address};
 pub(crate) use self::slots::Slot;
 use self::slots::Slots;
 use crate::exit::Failure;
@@ -28,33 +32,6 @@ const PORT_SEARCH_RANGE: u16 = 100;
 const OPEN_FILES_DIVISOR: u64 = 4;
 /// A port accepts this many connections, however low the limit on open files is.
 const CONNECTIONS_MIN: u32 = 8;
-
-/// The value of `--http` or `--client`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Listen {
-    /// Do not open this port at all.
-    Off,
-    /// Listen on this loopback port.
-    Port(u16),
-    /// Listen on this address.
-    Addr(SocketAddr),
-}
-
-impl std::str::FromStr for Listen {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.eq_ignore_ascii_case("off") {
-            return Ok(Self::Off);
-        }
-        if let Ok(port) = text.parse() {
-            return Ok(Self::Port(port));
-        }
-        text.parse()
-            .map(Self::Addr)
-            .map_err(|_| "expected a port (2480), IP:PORT (0.0.0.0:2480) or off")
-    }
-}
 
 /// Describes one of the node's listeners.
 pub(crate) struct ListenerSpec {
@@ -74,9 +51,10 @@ pub(crate) const CLIENTS: ListenerSpec = ListenerSpec {
     port: quorate_client::wire::PORT,
 };
 
-/// A bound socket that is not accepting connections yet.
+/// The bound sockets of one port, which are not accepting connections yet.
 pub(crate) struct BoundListener {
-    listener: TcpListener,
+    sockets: Vec<TcpListener>,
+    /// The address of the first socket.
     pub(crate) address: SocketAddr,
 }
 
@@ -87,18 +65,18 @@ pub(crate) struct BoundListener {
 /// [`Failure::Usage`] naming the address that cannot be bound.
 pub(crate) async fn bind(
     spec: &ListenerSpec,
-    listen: Option<Listen>,
+    listen: Option<&Listen>,
     previous: Option<u16>,
 ) -> Result<Option<BoundListener>, Failure> {
     let ListenerSpec { name, flag, port } = spec;
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let addr = match listen {
         Some(Listen::Off) => return Ok(None),
-        Some(Listen::Port(port)) => SocketAddr::new(loopback, port),
-        Some(Listen::Addr(address)) => address,
+        Some(Listen::Port(port)) => SocketAddr::new(loopback, *port).into(),
+        Some(Listen::Addr(address)) => address.clone(),
         None => return first_free(spec, loopback, previous).await.map(Some),
     };
-    bind_exact(addr).await.map(Some).map_err(|error| {
+    bind_exact(&addr).await.map(Some).map_err(|error| {
         Failure::Usage(format!(
             "{name} cannot listen on {addr}: {error}. Choose another address with {flag}, or \
              omit {flag} to use the first free port from {port}"
@@ -115,7 +93,7 @@ async fn first_free(
     let range = *port..port + PORT_SEARCH_RANGE;
     let last = last.filter(|port| range.contains(port));
     for port in last.into_iter().chain(range) {
-        match bind_exact(SocketAddr::new(ip, port)).await {
+        match bind_exact(&SocketAddr::new(ip, port).into()).await {
             Ok(listening) => return Ok(listening),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             Err(error) => {
@@ -148,13 +126,20 @@ impl BoundListener {
         let slots = Slots::new(connection_limit(slots));
         let mut closing = Box::pin(async {
             stop.await;
-            ignore_new_connections(&self.listener);
+            self.sockets.iter().for_each(ignore_new_connections);
             tokio::time::sleep(HANDSHAKE_GRACE).await;
         });
         let mut is_closing = false;
+        // The sockets take turns, so that a busy one cannot starve another.
+        let mut turns = self.sockets.iter().cycle();
         loop {
             let next = async {
-                let (stream, from) = self.listener.accept().await?;
+                let accept = poll_fn(|cx| {
+                    let mut polls =
+                        turns.by_ref().take(self.sockets.len()).map(|it| it.poll_accept(cx));
+                    polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+                });
+                let (stream, from) = accept.await?;
                 io::Result::Ok((stream, from, slots.acquire(from.ip()).await))
             };
             let accepted = if is_closing {
@@ -227,7 +212,16 @@ fn ignore_new_connections(listener: &TcpListener) {
 fn ignore_new_connections(_: &TcpListener) {}
 
 /// Listens on exactly `address`, without trying another port if it is in use.
-pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener> {
+pub(crate) async fn bind_exact(address: &ListenAddress) -> io::Result<BoundListener> {
+    let first = listen_on(address.first)?;
+    // Port 0 must stand for the same port on all addresses.
+    let (others, address) = (&address.others, first.local_addr()?);
+    let others = others.iter().map(|ip| listen_on(SocketAddr::new(*ip, address.port())));
+    let sockets = std::iter::once(Ok(first)).chain(others).collect::<io::Result<_>>()?;
+    Ok(BoundListener { sockets, address })
+}
+
+fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // `::` stands for both families, whatever `net.ipv6.bindv6only` says.
     if address.is_ipv6() && address.ip().is_unspecified() {
@@ -235,9 +229,7 @@ pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener>
     }
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    let listener = socket.listen(LISTEN_BACKLOG)?;
-    let address = listener.local_addr()?;
-    Ok(BoundListener { listener, address })
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Raises the soft limit on open files, usually 1024, to the hard limit, because a node may serve
@@ -253,18 +245,4 @@ pub(crate) fn raise_open_files() {
 fn connection_limit(max: u32) -> u32 {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     u32::try_from(files / OPEN_FILES_DIVISOR).map_or(max, |share| share.clamp(CONNECTIONS_MIN, max))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn listen_parses_port_address_or_off() {
-        assert_eq!("off".parse(), Ok(Listen::Off));
-        assert_eq!("2481".parse(), Ok(Listen::Port(2481)));
-        let any = SocketAddr::from(([0, 0, 0, 0], 80));
-        assert_eq!("0.0.0.0:80".parse(), Ok(Listen::Addr(any)));
-        assert!("localhost".parse::<Listen>().is_err());
-    }
 }

@@ -1,6 +1,9 @@
-//! Address selection: addresses assigned late, duplicate NAT addresses, and IPv6-only networks.
+//! Address selection: addresses assigned late, duplicate NAT addresses, IPv6-only networks, and
+//! the names and interfaces in flags.
 
-use quorate_tests::{Lab, Node, View};
+use std::net::TcpStream;
+
+use quorate_tests::{CheckOutput as _, Lab, Node, View};
 
 /// Waits until `others` have elected a coordinator other than the killed `n1`.
 fn await_failover_from_n1(lab: &Lab, others: &[Node]) {
@@ -70,4 +73,57 @@ fn ipv6_only_nodes_form_a_cluster_from_a_member_list() {
     lab.wait_until(&nodes[0], "knows every server's address", |view| {
         view.servers.iter().all(|server| server.address.starts_with("[fd77::"))
     });
+}
+
+/// A node on host 1 with only these flags. Its `/etc/hosts` is that of Debian's installer.
+fn debian_node(lab: &Lab, name: &str, flags: &str) -> Node {
+    let hosts = "127.0.0.1 localhost\n::1 localhost\n127.0.1.1 db0\n10.77.0.1 db1\nfd77::1 db1\n";
+    let (hosts, resolver) = (lab.file("hosts", hosts), lab.file("resolv.conf", ""));
+    let script = format!(
+        "mount -n --bind {hosts} /etc/hosts && mount -n --bind {resolver} /etc/resolv.conf && \
+         exec \"$@\""
+    );
+    let mut node = lab.named(name, 1);
+    node.flags = flags.split_whitespace().chain(["--group", name]).map(str::to_owned).collect();
+    node.launcher = ["sh", "-c", &script, "sh"].map(str::to_owned).to_vec();
+    node
+}
+
+fn dual_stack_host() -> Lab {
+    let lab = Lab::bridged(1);
+    lab.ip(1, "addr add fd77::1/64 dev eth0 nodad");
+    lab
+}
+
+#[test]
+fn listeners_take_names_interfaces_and_both_families() {
+    let lab = dual_stack_host();
+    lab.inside(1, || std::fs::write("/proc/sys/net/ipv6/bindv6only", "1")).unwrap();
+    let mut nodes = [
+        debian_node(&lab, "a", "--bind eth0 --port 7000 --http localhost:7001 --client eth0:7002"),
+        debian_node(&lab, "b", "--bind db1 --port 7010 --http :7011 --client db1:7012"),
+    ];
+    nodes.iter_mut().for_each(Node::start);
+    for node in &nodes {
+        node.run_ok(&["status", "--wait"]);
+    }
+    let hosts = ["127.0.0.1", "::1", "10.77.0.1", "fd77::1"];
+    let (loopback, network) = hosts.split_at(2);
+    for (port, expected) in
+        [(7000, &network[..1]), (7001, loopback), (7002, network), (7011, &hosts), (7012, network)]
+    {
+        let is_open = |host: &&str| lab.inside(1, || TcpStream::connect((*host, port)).is_ok());
+        assert_eq!(Vec::from_iter(hosts.into_iter().filter(is_open)), expected, "port {port}");
+    }
+    let token = nodes[0].admin_token();
+    lab.run(1, &["status", "--url", "http://[::1]:7001", "--token", &token]).assert(0, &["node a"]);
+
+    for (flags, reason) in [
+        ("--http db0:2480", "only the address 127.0.1.1"),
+        ("--bind eth9", "no interface of that name"),
+    ] {
+        let mut node = debian_node(&lab, "refused", flags);
+        node.start();
+        (node.exit_code(), node.log()).assert(2, &[reason]);
+    }
 }

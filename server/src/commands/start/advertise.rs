@@ -78,7 +78,7 @@ impl Advertise {
             client: endpoint("--advertise-client", flags.advertise_client.as_ref(), true),
         };
         for (endpoint, flag, listen) in
-            [(&advertise.http, "--http", args.http), (&advertise.client, "--client", args.client)]
+            [(&advertise.http, "--http", &args.http), (&advertise.client, "--client", &args.client)]
         {
             let Some(Endpoint { setting, .. }) = endpoint else { continue };
             match listen {
@@ -88,7 +88,7 @@ impl Advertise {
                 Some(Listen::Addr(_)) => {}
                 Some(Listen::Port(_)) | None => warn!(
                     "{setting} is set, but the port listens on 127.0.0.1 only; unless a local \
-                     proxy forwards to it, add `{flag} 0.0.0.0:PORT`"
+                     proxy forwards to it, add `{flag} :PORT`"
                 ),
             }
         }

@@ -1,6 +1,6 @@
 //! The flags of `quorate start`.
 
-use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
@@ -16,7 +16,7 @@ use super::local_reads::LocalReadArgs;
 use crate::admission::RequestSizeArgs;
 use crate::cli::{DATA_DEFAULT, Role};
 use crate::commands::logging::LogArgs;
-use crate::listener::Listen;
+use crate::listener::{Listen, local_address};
 use crate::timeouts::NodeTimeouts;
 
 /// Arguments of `quorate start`.
@@ -73,12 +73,13 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
     #[arg(help_heading = "Cluster")]
     pub(super) group: Option<String>,
-    /// HTTP listen address: PORT, IP:PORT or `off`. An explicit port must be free [default:
+    /// HTTP listen address: HOST:PORT with an IP address, a name or an interface; :PORT for all IPv4
+    /// and IPv6 addresses; PORT for 127.0.0.1; or `off`. An explicit port must be free [default:
     /// 127.0.0.1:2480 or the next free port, kept across restarts]
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     #[arg(help_heading = "Ports and TLS")]
     pub(super) http: Option<Listen>,
-    /// Native-protocol listen address: PORT, IP:PORT or `off` [default: 127.0.0.1:2424 or the next
+    /// Native-protocol listen address, in the forms of --http [default: 127.0.0.1:2424 or the next
     /// free port, kept across restarts]
     #[arg(long, env = "QUORATE_CLIENT", value_name = "ADDR")]
     #[arg(help_heading = "Ports and TLS")]
@@ -97,8 +98,8 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_ALLOW_PLAINTEXT", value_parser = BoolishValueParser::new())]
     #[arg(help_heading = "Ports and TLS")]
     pub(super) allow_plaintext: bool,
-    /// Address for node-to-node traffic and multicast; a name is resolved at the start [default: all
-    /// interfaces with --password-file or --config, otherwise 127.0.0.1]
+    /// IP address, name or interface for node-to-node traffic and multicast, resolved at the start
+    /// [default: all interfaces with --password-file or --config, otherwise 127.0.0.1]
     #[arg(long, env = "QUORATE_BIND", value_name = "HOST", value_parser = local_address)]
     #[arg(help_heading = "Ports and TLS")]
     pub(super) bind: Option<IpAddr>,
@@ -176,11 +177,11 @@ pub(super) struct Membership {
     #[arg(long, env = "QUORATE_ADVERTISE", value_name = "HOST[:PORT]", value_parser = address)]
     pub(super) advertise: Option<PublicAddress>,
     /// The HTTP address published to clients [default: --http, with the advertised host in place of
-    /// 0.0.0.0]
+    /// a wildcard]
     #[arg(long, env = "QUORATE_ADVERTISE_HTTP", value_name = "HOST[:PORT]", value_parser = address)]
     pub(super) advertise_http: Option<PublicAddress>,
     /// The native-protocol address published to clients [default: --client, with the advertised
-    /// host in place of 0.0.0.0]
+    /// host in place of a wildcard]
     #[arg(long, env = "QUORATE_ADVERTISE_CLIENT", value_name = "HOST[:PORT]", value_parser = address)]
     pub(super) advertise_client: Option<PublicAddress>,
     /// This server's role, applied at every start. A replica does not vote, and never bootstraps a
@@ -214,24 +215,6 @@ enum Strategy {
 
 fn address(text: &str) -> Result<PublicAddress, &'static str> {
     PublicAddress::parse(text).ok_or("expected HOST, HOST:PORT or [IPV6]:PORT")
-}
-
-/// An IP address as it is, or the best address of a name that this machine has.
-fn local_address(host: &str) -> Result<IpAddr, String> {
-    if let Ok(ip) = host.parse() {
-        return Ok(ip);
-    }
-    let all = (host, 0).to_socket_addrs().map_err(|error| error.to_string())?;
-    let own = all.filter(|address| UdpSocket::bind(address).is_ok()).map(|address| address.ip());
-    // Multicast needs IPv4.
-    let best = own.min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
-    match best.ok_or("the name has no address of this machine")? {
-        // Debian's installer gives the host's own name the address 127.0.1.1.
-        ip if ip.is_loopback() && host != "localhost" => Err(format!(
-            "the name has only the address {ip}, which other hosts cannot reach; check /etc/hosts"
-        )),
-        ip => Ok(ip),
-    }
 }
 
 fn zone(text: &str) -> Result<String, configuration::Rejection> {

@@ -155,8 +155,9 @@ async fn node(args: &Start, clients: &tokio::runtime::Handle) -> Result<(), Fail
     replaced::check(&data, &config.node.group)?;
     let saved = SavedPorts::read(&data);
     config.net.port_preferred = saved.node;
-    let http_listener = listener::bind(&listener::HTTP, args.http, saved.http).await?;
-    let client_listener = listener::bind(&listener::CLIENTS, args.client, saved.client).await?;
+    let http_listener = listener::bind(&listener::HTTP, args.http.as_ref(), saved.http).await?;
+    let client_listener =
+        listener::bind(&listener::CLIENTS, args.client.as_ref(), saved.client).await?;
     let (handle, inbox) = runtime::channel();
     let info_file = Arc::new(NodeInfoFile::new(&data));
 

@@ -271,11 +271,11 @@ fn cluster_warnings(passwords: &Passwords, net: &NetConfig) -> Vec<String> {
 fn check_plaintext(args: &Start) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
     for (port, flag, listen) in
-        [("HTTP", "--http", args.http), ("CLIENTS", "--client", args.client)]
+        [("HTTP", "--http", &args.http), ("CLIENTS", "--client", &args.client)]
     {
         if let Some(Listen::Addr(address)) = listen
             && args.tls_cert.is_none()
-            && plaintext::check_listener(flag, address, args.allow_plaintext)?
+            && plaintext::check_listener(flag, address.first, args.allow_plaintext)?
         {
             warnings.push(format!(
                 "{port}: {address} is reachable from other hosts without TLS, so data, tokens and \
