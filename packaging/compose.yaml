@@ -11,8 +11,8 @@ x-environment: &environment
   QUORATE_JOIN: db1,db2,db3
   QUORATE_EXPECT: "3"
   QUORATE_PASSWORD_FILE: /run/secrets/password
-  QUORATE_HTTP: 0.0.0.0:2480
-  QUORATE_CLIENT: 0.0.0.0:2424
+  QUORATE_HTTP: "[::]:2480"
+  QUORATE_CLIENT: "[::]:2424"
   # No token leaves this host: the network is private to it, and the ports are published on 127.0.0.1.
   # Before you publish them elsewhere, replace this with QUORATE_TLS_CERT and QUORATE_TLS_KEY.
   QUORATE_ALLOW_PLAINTEXT: "true"

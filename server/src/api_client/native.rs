@@ -86,7 +86,7 @@ fn published_options(url: &str, target: &Target) -> Result<Options, Failure> {
     });
     let mut options = Options::new(BTreeSet::from_iter(seeds).into_iter().collect());
     if options.servers.is_empty() {
-        return Err(closed_port("client", "--client 0.0.0.0:2424"));
+        return Err(closed_port("client", "--client :2424"));
     }
     (options.tls, options.token_is_local) = (tls, endpoint.local);
     Ok(options)
@@ -107,7 +107,7 @@ pub(super) fn http_target(target: &Target) -> Result<Target, Failure> {
     servers.sort_by_key(|server| (Some(server.node) != view.current_server, !server.is_online));
     let (server, http) = (servers.iter().filter_map(|server| Some((server, server.http?))))
         .find(|(_, http)| TcpStream::connect_timeout(http, PROBE_TIMEOUT).is_ok())
-        .ok_or_else(|| closed_port("HTTP", "--http 0.0.0.0:2480"))?;
+        .ok_or_else(|| closed_port("HTTP", "--http :2480"))?;
     let url = match &server.certificate_name {
         Some(name) if options.tls => format!("{name}:{}", http.port()),
         _ => http.to_string(),

@@ -78,8 +78,8 @@ spec:
             - { name: QUORATE_PASSWORD_FILE, value: /etc/quorate/cluster/password }
             - { name: QUORATE_EXPECT, value: {{ min .Values.expect .Values.replicas | quote }} }
             - { name: QUORATE_PORT, value: "2434" }
-            - { name: QUORATE_HTTP, value: "0.0.0.0:2480" }
-            - { name: QUORATE_CLIENT, value: "0.0.0.0:2424" }
+            - { name: QUORATE_HTTP, value: "[::]:2480" }
+            - { name: QUORATE_CLIENT, value: "[::]:2424" }
             - { name: QUORATE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelay | quote }} }
             - name: QUORATE_DISCOVER
               {{- if eq .Values.discovery "kubernetes" }}

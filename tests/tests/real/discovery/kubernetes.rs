@@ -189,6 +189,11 @@ fn pod_probe(lab: &Lab, name: &str, variable: String) -> Node {
 /// certificate of `authority`.
 fn assert_empty_node_serves_nothing(lab: &Lab, node: &mut Node, authority: &str) {
     node.start();
+    // The kubelet of an IPv6 cluster probes the pod's IPv6 address.
+    eventually("the ports take IPv6", DEADLINE, || {
+        let connect = |port| lab.inside(1, || std::net::TcpStream::connect(("::1", port)));
+        connect(2480).and(connect(2424)).map_err(|error| error.to_string())
+    });
     let authority = lab.file("authority.crt", authority);
     let wait = ["status", "--wait=0", "--url", "https://localhost:2480", "--tls-ca", &authority];
     let is_waiting = || node.run(&wait).check(4, &["--expect 3"]).map(drop);
