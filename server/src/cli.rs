@@ -6,6 +6,7 @@ mod target;
 mod variables;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use quorate_core::configuration::{Rejection, check_server_name};
 
 pub(crate) use self::target::{
     DATA_DEFAULT, SERVICE_DATA, SERVICE_SETTINGS, Target, default_data_dir,
@@ -162,6 +163,16 @@ pub(crate) fn parse_database_name(name: &str) -> Result<(&str, Option<&str>), Fa
         "invalid database name '{name}': expected DB or DB/SHARD, using letters, digits, '-' and \
          '_'"
     )))
+}
+
+/// Parses the name of a zone. It is empty for none, as the Helm chart passes it for a pod without one.
+pub(crate) fn parse_zone(text: &str) -> Result<String, Rejection> {
+    // A zone's name has the same form as a server's, but a Kubernetes label may also have dots.
+    let name = text.replace('.', "_");
+    if name.is_empty() || check_server_name(&name).is_ok() {
+        return Ok(name);
+    }
+    Err(Rejection::BadZoneName { name: format!("{text:.80}") })
 }
 
 #[cfg(test)]

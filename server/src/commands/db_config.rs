@@ -124,7 +124,7 @@ pub(crate) struct Placement {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=64))]
     copies: Option<u8>,
     /// Zone whose servers own the shards; "" for none
-    #[arg(long, value_name = "ZONE")]
+    #[arg(long, value_name = "ZONE", value_parser = crate::cli::parse_zone)]
     zone: Option<String>,
 }
 

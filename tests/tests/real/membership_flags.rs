@@ -122,3 +122,12 @@ fn role_and_strategy_flags_decide_how_a_server_is_registered() {
     nodes[2].start_with(&["--role", "replica"]);
     await_server(&nodes[2], "replica", "static");
 }
+
+#[test]
+fn a_zone_may_have_the_dots_of_a_kubernetes_label() {
+    let lab = Lab::loopback();
+    let mut nodes = lab.nodes_with(1, ["--zone", "eu.west-1"]);
+    lab.start(&mut nodes);
+    nodes[0].run(&["status"]).assert(0, &["eu_west-1"]);
+    nodes[0].run_ok(&["db", "create", "demo", "--copies", "1", "--zone", "eu.west-1"]);
+}

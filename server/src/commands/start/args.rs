@@ -14,7 +14,7 @@ use quorate_io::runtime::RESULT_BYTES_DEFAULT;
 use super::backup::BackupArgs;
 use super::local_reads::LocalReadArgs;
 use crate::admission::RequestSizeArgs;
-use crate::cli::{DATA_DEFAULT, Role};
+use crate::cli::{DATA_DEFAULT, Role, parse_zone};
 use crate::commands::logging::LogArgs;
 use crate::listener::{Listen, local_address};
 use crate::timeouts::NodeTimeouts;
@@ -189,8 +189,8 @@ pub(super) struct Membership {
     #[arg(long, env = "QUORATE_ROLE", ignore_case = true)]
     role: Option<Role>,
     /// The group of servers that may fail together with this one, such as a data center. Databases
-    /// with `copies` spread over zones [default: none]
-    #[arg(long, env = "QUORATE_ZONE", value_name = "NAME", value_parser = zone)]
+    /// with `copies` spread over zones. A dot in the name becomes `_` [default: none]
+    #[arg(long, env = "QUORATE_ZONE", value_name = "NAME", value_parser = parse_zone)]
     zone: Option<String>,
     /// How long a server may be unreachable before databases with `copies` rebuild its copies
     /// elsewhere. The coordinator's value counts, so pass it to all masters
@@ -215,16 +215,6 @@ enum Strategy {
 
 fn address(text: &str) -> Result<PublicAddress, &'static str> {
     PublicAddress::parse(text).ok_or("expected HOST, HOST:PORT or [IPV6]:PORT")
-}
-
-fn zone(text: &str) -> Result<String, configuration::Rejection> {
-    // A zone's name has the same form as a server's.
-    match configuration::check_server_name(text) {
-        // The Helm chart passes an empty name if the pod has no zone.
-        _ if text.is_empty() => Ok(String::new()),
-        Ok(()) => Ok(text.to_owned()),
-        Err(_) => Err(configuration::Rejection::BadZoneName { name: format!("{text:.80}") }),
-    }
 }
 
 impl Membership {
