@@ -81,7 +81,7 @@ pub(crate) fn local_address(host: &str) -> Result<IpAddr, String> {
 }
 
 /// Whether a name is meant to stay on this host (RFC 6761, section 6.3).
-fn is_localhost(name: &str) -> bool {
+pub(crate) fn is_localhost(name: &str) -> bool {
     let last_label = name.trim_end_matches('.').rsplit('.').next();
     last_label.is_some_and(|label| label.eq_ignore_ascii_case("localhost"))
 }

@@ -14,7 +14,7 @@ use futures_util::FutureExt as _;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-pub(crate) use self::address::{Listen, ListenAddress, local_address};
+pub(crate) use self::address::{Listen, ListenAddress, is_localhost, local_address};
 pub(crate) use self::slots::Slot;
 use self::slots::Slots;
 use crate::exit::Failure;

@@ -3,7 +3,7 @@
 
 use std::net::TcpStream;
 
-use quorate_tests::{CheckOutput as _, Lab, Node, View};
+use quorate_tests::{CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, View};
 
 /// Waits until `others` have elected a coordinator other than the killed `n1`.
 fn await_failover_from_n1(lab: &Lab, others: &[Node]) {
@@ -126,4 +126,29 @@ fn listeners_take_names_interfaces_and_both_families() {
         node.start();
         (node.exit_code(), node.log()).assert(2, &[reason]);
     }
+}
+
+/// The client address that a node without peers publishes.
+fn published_client(lab: &Lab, node: &Node) -> serde_json::Value {
+    lab.await_cluster([node]);
+    node.get("/layout").expect("a response").1["servers"][0]["client"].take()
+}
+
+#[test]
+fn a_name_with_only_a_loopback_address_is_not_published() {
+    let lab = dual_stack_host();
+    let start = |name, flags: &str| {
+        let mut node = debian_node(&lab, name, &format!("--bind :: {flags}"));
+        node.start();
+        node
+    };
+    let waiting = [start("a", "--advertise-client db0"), start("b", "--advertise-http db0")];
+    let meant = start("c", "--client :7000 --advertise-client localhost");
+    let by_ipv6 = start("d", "--client [fd77::1]:7001 --advertise-client db1");
+    for node in &waiting {
+        node.await_log("only [127.0.1.1]; correct /etc/hosts", SETTLE_TIMEOUT);
+        assert!(node.http().is_err(), "the node has started");
+    }
+    assert_eq!(published_client(&lab, &meant), "127.0.0.1:7000");
+    assert_eq!(published_client(&lab, &by_ipv6), "[fd77::1]:7001");
 }

@@ -1,6 +1,6 @@
 //! The addresses that a node advertises when others cannot reach the ones it listens on.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use quorate_io::config::PublicAddress;
@@ -10,7 +10,7 @@ use tracing::{info, warn};
 
 use super::Start;
 use crate::exit::Failure;
-use crate::listener::Listen;
+use crate::listener::{Listen, is_localhost};
 
 /// The interval between attempts to resolve a name for the first time.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,27 +25,47 @@ struct Endpoint {
     /// The flag or XML element, for messages.
     setting: &'static str,
     address: PublicAddress,
+    /// Whether the host may be a loopback address. A container's client ports are often published on
+    /// the loopback address of its host.
     allows_loopback: bool,
+    /// The address that the port listens on.
+    listening: IpAddr,
     resolved: Option<IpAddr>,
 }
 
 impl Endpoint {
-    /// Looks up the host. Prefers the current address, then the address family of `bind`.
+    /// Looks up the host. Prefers the current address, then the family that the port listens on.
     async fn resolve(&mut self, bind: IpAddr) -> Result<(), String> {
         let addresses = self.address.lookup().await.map_err(|error| error.to_string())?;
-        let ipv6_only = bind.is_ipv6() && !bind.is_unspecified();
-        let usable = addresses.into_iter().filter(|ip| self.is_usable(*ip));
+        let ipv6_only = self.listening.is_ipv6() && !self.listening.is_unspecified();
+        let usable = addresses.iter().copied().filter(|ip| self.is_usable(*ip, bind));
         let best = usable.min_by_key(|ip| (Some(*ip) != self.resolved, ip.is_ipv6() != ipv6_only));
-        let ip =
-            best.ok_or("the name has no address that other hosts can reach; check /etc/hosts")?;
+        let ip = best.ok_or_else(|| {
+            format!(
+                "the name has no address that other hosts can reach, only {addresses:?}; correct \
+                 /etc/hosts, or advertise an IP address"
+            )
+        })?;
         if self.resolved.replace(ip) != Some(ip) {
             info!(setting = self.setting, host = self.address.host, %ip, "advertising address");
         }
         Ok(())
     }
 
-    fn is_usable(&self, ip: IpAddr) -> bool {
-        !ip.is_unspecified() && (self.allows_loopback || !ip.is_loopback())
+    /// Whether others can connect to `ip`, for a node whose own port listens on `bind`.
+    fn is_usable(&self, ip: IpAddr, bind: IpAddr) -> bool {
+        match ip.to_canonical() {
+            // Debian's installer gives the host's own name the address 127.0.1.1, so a loopback
+            // address counts only if the operator evidently means it.
+            ip if ip.is_loopback() => {
+                let host = &self.address.host;
+                let is_meant = ip == bind || host.parse::<IpAddr>().is_ok() || is_localhost(host);
+                self.allows_loopback && is_meant
+            }
+            // Each host would need its own scope ID.
+            IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
+            ip => !ip.is_unspecified() && !ip.is_multicast(),
+        }
     }
 }
 
@@ -66,16 +86,20 @@ impl Advertise {
         bind: IpAddr,
     ) -> Result<Self, Failure> {
         let flags = &args.membership;
-        let endpoint = |setting, address: Option<&PublicAddress>, allows_loopback| {
-            Some(Endpoint { setting, address: address?.clone(), allows_loopback, resolved: None })
+        let endpoint = |setting, address: Option<&PublicAddress>, allows_loopback, listening| {
+            let address = address?.clone();
+            Some(Endpoint { setting, address, allows_loopback, listening, resolved: None })
         };
+        let [http, client] = [&args.http, &args.client].map(|listen| match listen {
+            Some(Listen::Addr(address)) => address.first.ip(),
+            _ => Ipv4Addr::LOCALHOST.into(),
+        });
         let mut advertise = Self {
             bind,
-            node: endpoint("--advertise", flags.advertise.as_ref(), bind.is_loopback())
-                .or_else(|| endpoint("<public-address>", from_file, bind.is_loopback())),
-            // A container's ports are often published on the loopback address of its host.
-            http: endpoint("--advertise-http", flags.advertise_http.as_ref(), true),
-            client: endpoint("--advertise-client", flags.advertise_client.as_ref(), true),
+            node: endpoint("--advertise", flags.advertise.as_ref(), bind.is_loopback(), bind)
+                .or_else(|| endpoint("<public-address>", from_file, bind.is_loopback(), bind)),
+            http: endpoint("--advertise-http", flags.advertise_http.as_ref(), true, http),
+            client: endpoint("--advertise-client", flags.advertise_client.as_ref(), true, client),
         };
         for (endpoint, flag, listen) in
             [(&advertise.http, "--http", &args.http), (&advertise.client, "--client", &args.client)]
@@ -93,7 +117,7 @@ impl Advertise {
             }
         }
         for endpoint in advertise.endpoints() {
-            if endpoint.address.host.parse().is_ok_and(|ip| !endpoint.is_usable(ip)) {
+            if endpoint.address.host.parse().is_ok_and(|ip| !endpoint.is_usable(ip, bind)) {
                 return Err(Failure::Usage(format!(
                     "{} {}: other hosts cannot connect to this address; specify one that they can \
                      reach",
