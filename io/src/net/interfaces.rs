@@ -132,6 +132,19 @@ pub(crate) fn best(
     chosen.or(filter.0.is_empty().then_some(Ipv4Addr::LOCALHOST.into()))
 }
 
+/// The address to publish for a client port that listens on `wildcard`, if peers reach this node at
+/// `node`. `None` if no other host can reach that port.
+#[cfg(feature = "node")]
+pub(crate) fn host_for_wildcard(wildcard: IpAddr, node: IpAddr) -> Option<IpAddr> {
+    let is_listening = wildcard.is_ipv6() || node.is_ipv4();
+    if is_listening && !node.is_loopback() {
+        return Some(node);
+    }
+    let hosts = list().unwrap_or_default();
+    let best = best(&hosts, wildcard, &Patterns::default(), |_| Reachability::Unknown);
+    best.filter(|ip| node.is_loopback() || !ip.is_loopback())
+}
+
 /// Whether the host is on a network, but only by IPv6, so that multicast does not leave it.
 #[must_use]
 pub fn has_only_ipv6(bind: IpAddr, filter: &Patterns) -> bool {

@@ -33,6 +33,8 @@ pub use config::{
 };
 pub use credentials::{Credentials, EncryptionSettings};
 pub use events::{NetCounters, NetEvent, NetNotice};
+#[cfg(feature = "node")]
+pub(crate) use interfaces::host_for_wildcard;
 pub use interfaces::{has_only_ipv6, interface_addresses, loopback_only};
 pub use limits::{Source, evict};
 #[cfg(feature = "node")]

@@ -36,7 +36,7 @@ use super::transfers::{Transfers, begin_upload};
 use super::usage::{CommitTimer, UsageProbe};
 use crate::backup::BackupWorker;
 use crate::log_store::{Completion, Store, StoreWaker};
-use crate::net::{NetEvent, NetNotice, Outbox, Transport};
+use crate::net::{NetEvent, NetNotice, Outbox, Transport, host_for_wildcard};
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 use crate::sqlite::BRIEF_TIME;
@@ -602,10 +602,10 @@ impl Advertised {
     pub(super) fn addresses(&self, mut node: SocketAddr) -> Addresses {
         node.set_ip(self.ip.unwrap_or(node.ip()));
         let advertised = |addr: SocketAddr| match addr.ip().is_unspecified() {
-            true => SocketAddr::new(node.ip(), addr.port()),
-            false => addr,
+            true => Some(SocketAddr::new(host_for_wildcard(addr.ip(), node.ip())?, addr.port())),
+            false => Some(addr),
         };
-        let (client, http) = (self.client.map(advertised), self.http.map(advertised));
+        let (client, http) = (self.client.and_then(advertised), self.http.and_then(advertised));
         let certificate_name =
             self.certificate.as_ref().and_then(|it| it.name_for(&self.server_name));
         Addresses { node, client, http, certificate_name }

@@ -152,3 +152,18 @@ fn a_name_with_only_a_loopback_address_is_not_published() {
     assert_eq!(published_client(&lab, &meant), "127.0.0.1:7000");
     assert_eq!(published_client(&lab, &by_ipv6), "[fd77::1]:7001");
 }
+
+#[test]
+fn a_wildcard_listener_is_published_with_an_address_that_it_serves_to_other_hosts() {
+    let lab = dual_stack_host();
+    let published = |name, flags| {
+        let mut node = debian_node(&lab, name, flags);
+        node.start();
+        published_client(&lab, &node)
+    };
+    assert_eq!(published("a", "--bind fd77::1 --client :7000"), "[fd77::1]:7000");
+    assert_eq!(published("b", "--bind fd77::1 --client 0.0.0.0:7001"), "10.77.0.1:7001");
+    assert_eq!(published("c", "--client :7002"), "10.77.0.1:7002");
+    lab.ip(1, "-4 addr flush dev eth0");
+    assert!(published("d", "--bind fd77::1 --client 0.0.0.0:7003").is_null());
+}

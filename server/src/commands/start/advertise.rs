@@ -183,7 +183,8 @@ impl Advertise {
         }
     }
 
-    /// Follows changes of the names until the node stops. A failed lookup keeps the last address.
+    /// Follows changes of the names and addresses until the node stops. A failed lookup keeps the last
+    /// address.
     pub(super) async fn refresh(
         mut self,
         handle: Handle,
@@ -191,7 +192,10 @@ impl Advertise {
         client: Option<SocketAddr>,
     ) {
         let bind = self.bind;
-        if self.endpoints().all(|endpoint| endpoint.address.host.parse::<IpAddr>().is_ok()) {
+        let has_name = self.endpoints().any(|it| it.address.host.parse::<IpAddr>().is_err());
+        // The transport reports new addresses of the host only if it listens on all of them.
+        let has_wildcard = [http, client].iter().flatten().any(|it| it.ip().is_unspecified());
+        if !has_name && (!has_wildcard || bind.is_unspecified()) {
             return;
         }
         loop {
