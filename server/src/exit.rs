@@ -35,7 +35,7 @@ pub(crate) enum Failure {
     /// The data directory is locked, full or unreadable.
     #[error("{0}")]
     Storage(String),
-    /// The node stopped on request, but no quorum recorded its departure.
+    /// The node stopped on request, but could not hand over or be removed.
     #[error("{0}")]
     LeaveUnconfirmed(String),
     /// An operator removed the running server from the cluster.

@@ -179,6 +179,19 @@ fn signal_and_forced_stop_warn_of_the_quorum_that_they_end() {
     assert!([0, 8].contains(&code), "the last server needs no --force: {output}");
 }
 
+#[test]
+fn stopping_a_whole_cluster_is_no_failure() {
+    let lab = Lab::loopback();
+    let mut nodes = quorate_tests::with_database(&lab, 3);
+    nodes.iter().for_each(|node| node.terminate());
+    assert_eq!(Vec::from_iter(nodes.iter_mut().map(|node| node.exit_code())), [0; 3]);
+    lab.start(&mut nodes);
+    for node in &mut nodes {
+        node.run_ok(&["stop", "--force"]);
+        assert_eq!(node.exit_code(), 0);
+    }
+}
+
 /// Each server is the tie-breaker for half of the databases.
 #[test]
 fn either_of_two_dynamic_servers_can_stop_and_all_databases_stay_writable() {

@@ -298,6 +298,7 @@ async fn run_identities(
     // First of all, because a node that is killed before this would start again.
     let result = match reason {
         StopReason::Replaced { by } => Err(replaced::record(data, &config.node.group, by)),
+        _ if http::routes::stop::is_graceful(&app, &reason) => Ok(()),
         _ => exit_result(reason.clone(), data),
     };
     info!(%reason, "node stopped");

@@ -56,9 +56,26 @@ async fn stop_or_refuse(app: App, StopRequest { force }: StopRequest) -> Respons
     };
     app.shutdown.advance(Phase::Announced);
     let reason = app.handle.stopped().await;
-    let graceful = matches!(reason, Some(StopReason::Left));
+    let graceful = reason.as_ref().is_some_and(|reason| is_graceful(&app, reason));
     let reason = reason.map_or_else(|| "the process has exited".to_owned(), |r| r.to_string());
     Json(StopResponse { graceful, reason, notes: Vec::from_iter(note) }).into_response()
+}
+
+/// Whether a shutdown that has ended for `reason` has left nothing undone.
+///
+/// When a whole cluster stops, its last servers have no coordinator to record their departure. A static
+/// server remains a member either way, whereas a dynamic one should have been removed.
+pub(crate) fn is_graceful(app: &App, reason: &StopReason) -> bool {
+    let layout = app.handle.layout();
+    let name = app.loopback.get().map(|own| &own.server);
+    let mut servers = layout.configuration.iter().flat_map(|it| it.servers.values());
+    let is_static =
+        servers.any(|it| Some(&it.name) == name && it.registration == Registration::Static);
+    match reason {
+        StopReason::Left => true,
+        StopReason::LeftUnacknowledged => is_static && layout.coordinator.is_none(),
+        _ => false,
+    }
 }
 
 /// Tells the other servers that this node is about to stop, and returns the quorums that this ends.
