@@ -21,6 +21,12 @@ fn quick_start() -> String {
     commands.collect()
 }
 
+/// The first example of the HTTP guide, which continues the quick start.
+fn http_example() -> &'static str {
+    let guide = include_str!("../../../docs/guide/http-api.md");
+    guide.split("```").nth(1).and_then(|block| block.strip_prefix("sh\n")).expect("an example")
+}
+
 #[test]
 fn the_quick_start_works_as_written() {
     let lab = Lab::bridged(1);
@@ -38,10 +44,16 @@ fn the_quick_start_works_as_written() {
             timeout 60 bash -c 'until : < /dev/tcp/127.0.0.1/8081; do sleep 0.1; done'
         }
     "#;
-    let script = format!("{prelude}\n{}wait", quick_start());
+    let commands = quick_start();
+    let (commands, end) = commands.rsplit_once("kill ").expect("a final kill");
+    let (example, running) = (http_example(), "running=$(jobs -pr)");
+    let script = format!(
+        "{prelude}\n{commands}{example}{running}\nkill {end}for job in $running; do wait $job; done"
+    );
     let mut shell = lab.program_command(1, Path::new("bash"));
     let output = shell.args(["-c", &script]).current_dir(lab.path("")).output().unwrap();
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|s| String::from_utf8_lossy(s));
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("\nAda, Grace, Edsger\n"), "{stdout}");
+    assert!(stdout.contains(r#""last_insert_rowid":4"#), "{stdout}");
 }
