@@ -30,21 +30,21 @@ services:
     environment:
       <<: *environment
       QUORATE_NAME: db1
-    ports: ["127.0.0.1:2480:2480"]
+    ports: ["127.0.0.1:2480:2480", "127.0.0.1:2424:2424"]
     volumes: ["db1:/var/lib/quorate", "backups:/backups"]
   db2:
     <<: *node
     environment:
       <<: *environment
       QUORATE_NAME: db2
-    ports: ["127.0.0.1:2481:2480"]
+    ports: ["127.0.0.1:2481:2480", "127.0.0.1:2425:2424"]
     volumes: ["db2:/var/lib/quorate", "backups:/backups"]
   db3:
     <<: *node
     environment:
       <<: *environment
       QUORATE_NAME: db3
-    ports: ["127.0.0.1:2482:2480"]
+    ports: ["127.0.0.1:2482:2480", "127.0.0.1:2426:2424"]
     volumes: ["db3:/var/lib/quorate", "backups:/backups"]
 
 volumes:

@@ -5,6 +5,7 @@ mod changes;
 mod credentials;
 mod endpoint;
 mod native;
+mod other_port;
 mod socket;
 
 use std::io;

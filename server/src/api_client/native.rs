@@ -2,23 +2,25 @@
 //! other, so that one URL serves every command.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_client::Options;
+use quorate_client::{ClusterView, Options};
 use serde::Deserialize;
 use ureq::http::Uri;
 
 use super::Client;
 use super::credentials::resolve_token;
 use super::endpoint::{Endpoint, connect_address, running_node};
+use super::other_port::{self, Candidate, Port};
 use crate::cli::Target;
 use crate::commands::shell::connect_failure;
 use crate::exit::Failure;
 use crate::output::terminal;
 
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an open port has to show that it is one of the cluster's client ports.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to connect to the client ports, and what the URL names besides.
 pub(crate) struct NativeTarget {
@@ -30,9 +32,14 @@ pub(crate) struct NativeTarget {
 impl NativeTarget {
     /// Resolves `target`. Only an HTTP URL causes a request.
     pub(crate) fn find(target: &Target) -> Result<Self, Failure> {
+        let mut forwarding = None;
         let (mut options, database, shard) = match (target.cluster_url(), target.url()) {
             (Some(url), _) => Options::parse_cluster(&url).map_err(|it| connect_failure(&it))?,
-            (None, Some(url)) => (published_options(&url, target)?, None, None),
+            (None, Some(url)) => {
+                let options;
+                (options, forwarding) = published_options(&url, target)?;
+                (options, None, None)
+            }
             (None, None) => (local_node_options(&target.data_dir())?, None, None),
         };
         if options.token.is_none() {
@@ -52,28 +59,56 @@ impl NativeTarget {
         options.tls |= target.tls || target.tls_ca.is_some();
         options.tls_ca = target.tls_ca.clone().or(options.tls_ca);
         options.allows_plaintext |= target.allow_plaintext;
+        if let Some(forwarding) = forwarding {
+            options.servers = forwarding.servers(&options)?;
+        }
         Ok(Self { options, database, shard })
     }
 }
 
-/// Asks the node or proxy at `url` for the client ports.
-fn published_options(url: &str, target: &Target) -> Result<Options, Failure> {
-    #[derive(Deserialize)]
-    struct Layout {
-        servers: Vec<Server>,
-    }
-    #[derive(Deserialize)]
-    struct Server {
-        client: Option<SocketAddr>,
-        certificate_name: Option<String>,
-    }
+/// What to look for if an HTTP URL has reached a cluster at an address that the cluster does not list.
+struct Forwarding {
+    cluster: Option<String>,
+    candidates: Vec<Candidate>,
+}
 
+impl Forwarding {
+    /// The `listed` servers if one of them can be reached, or else a forwarded port.
+    fn servers(self, listed: &Options) -> Result<Vec<(String, u16)>, Failure> {
+        let server = |it: &Candidate| (it.host.clone(), it.address.port());
+        let candidates = [other_port::resolve(&listed.servers), self.candidates].concat();
+        let found = Port::Client.find(&candidates, listed.tls || listed.allows_plaintext, |it| {
+            let (servers, timeout) = (vec![server(it)], IDENTIFY_TIMEOUT);
+            Ok(cluster_id(&view_of(Options { servers, timeout, ..listed.clone() })?)
+                == self.cluster)
+        });
+        let found = server(found?);
+        Ok(if listed.servers.contains(&found) { listed.servers.clone() } else { vec![found] })
+    }
+}
+
+/// The parts of `/layout` that lead to the ports.
+#[derive(Deserialize)]
+struct Layout {
+    cluster: Option<String>,
+    servers: Vec<Server>,
+}
+
+#[derive(Deserialize)]
+struct Server {
+    client: Option<SocketAddr>,
+    http: Option<SocketAddr>,
+    certificate_name: Option<String>,
+}
+
+/// Asks the node or proxy at `url` for the client ports.
+fn published_options(url: &str, target: &Target) -> Result<(Options, Option<Forwarding>), Failure> {
     let endpoint = Endpoint::from_address(url, target)?;
     let layout: Layout = Client::find(target)?.get("/layout")?;
     let uri = endpoint.url.parse::<Uri>().unwrap_or_default();
     let tls = uri.scheme_str() == Some("https");
     let given = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let seeds = layout.servers.iter().filter_map(|Server { client, certificate_name }| {
+    let seeds = layout.servers.iter().filter_map(|Server { client, certificate_name, .. }| {
         let client = (*client)?;
         let host = match certificate_name {
             Some(name) if tls && resolves_to(name, client.ip()) => name.clone(),
@@ -86,46 +121,71 @@ fn published_options(url: &str, target: &Target) -> Result<Options, Failure> {
     });
     let mut options = Options::new(BTreeSet::from_iter(seeds).into_iter().collect());
     if options.servers.is_empty() {
-        return Err(closed_port("client", "--client :2424"));
+        return Err(Port::Client.closed());
     }
     (options.tls, options.token_is_local) = (tls, endpoint.local);
-    Ok(options)
+    let given = [(given.to_owned(), uri.port_u16().unwrap_or(if tls { 443 } else { 80 }))];
+    let ports = layout.servers.iter().filter_map(|server| server.http.zip(server.client));
+    let candidates = other_port::forwarded(&given, ports);
+    // The local node's admin token must not go to a port that is only a guess.
+    let is_forwarded = !candidates.is_empty() && !endpoint.local;
+    Ok((options, is_forwarded.then_some(Forwarding { cluster: layout.cluster, candidates })))
 }
 
 /// Turns a target with a cluster URL into one for the HTTP port of a running server.
 pub(super) fn http_target(target: &Target) -> Result<Target, Failure> {
     let options = NativeTarget::find(target)?.options;
-    let view = terminal::runtime()?.block_on(async {
-        let client = quorate_client::Client::connect_with(options.clone(), "", None).await;
+    let view = view_of(options.clone())?;
+    let Options { servers: given, token, tls, tls_ca, allows_plaintext, .. } = options;
+    let target = Target { token, tls, tls_ca, allow_plaintext: allows_plaintext, ..target.clone() };
+    let target_at = |Candidate { host, address }: &Candidate| {
+        let url = match host.parse::<IpAddr>() {
+            Ok(_) => address.to_string(),
+            Err(_) => format!("{host}:{}", address.port()),
+        };
+        Target { url: Some(url), address: Some(*address), ..target.clone() }
+    };
+    let mut servers = Vec::from_iter(&view.layout.servers);
+    servers.sort_by_key(|server| (Some(server.node) != view.current_server, !server.is_online));
+    let listed = servers.iter().filter_map(|server| {
+        let address = server.http?;
+        let name = if tls { server.certificate_name.clone() } else { None };
+        Some(Candidate { host: name.unwrap_or_else(|| address.ip().to_string()), address })
+    });
+    let ports = servers.iter().filter_map(|server| server.address.zip(server.http));
+    let forwarded = other_port::forwarded(&given, ports);
+    let is_direct = forwarded.is_empty();
+    let candidates = Vec::from_iter(listed.chain(forwarded));
+    // The HTTP client refuses to send a token to another host, with better advice for a direct URL.
+    let found = Port::Http.find(&candidates, is_direct || tls || allows_plaintext, |it| {
+        Ok(is_direct
+            || Client::find(&target_at(it))?.get::<Layout>("/layout")?.cluster == cluster_id(&view))
+    });
+    found.map(target_at)
+}
+
+/// Connects to a client port and waits for the layout.
+fn view_of(options: Options) -> Result<ClusterView, Failure> {
+    let connect = async {
+        let timeout = options.timeout;
+        let client = quorate_client::Client::connect_with(options, "", None).await;
         let client = client.map_err(|error| connect_failure(&error))?;
         let mut watch = client.watch();
         let has_layout = watch.wait_for(|view| view.layout.cluster.is_some());
-        let _ = tokio::time::timeout(options.timeout, has_layout).await;
-        Ok::<_, Failure>(client.view())
-    })?;
-    let mut servers = Vec::from_iter(&view.layout.servers);
-    servers.sort_by_key(|server| (Some(server.node) != view.current_server, !server.is_online));
-    let (server, http) = (servers.iter().filter_map(|server| Some((server, server.http?))))
-        .find(|(_, http)| TcpStream::connect_timeout(http, PROBE_TIMEOUT).is_ok())
-        .ok_or_else(|| closed_port("HTTP", "--http :2480"))?;
-    let url = match &server.certificate_name {
-        Some(name) if options.tls => format!("{name}:{}", http.port()),
-        _ => http.to_string(),
+        let _ = tokio::time::timeout(timeout, has_layout).await;
+        Ok(client.view())
     };
-    let Options { token, tls, tls_ca, allows_plaintext: allow_plaintext, .. } = options;
-    let (url, address) = (Some(url), Some(http));
-    Ok(Target { url, address, token, tls, tls_ca, allow_plaintext, ..target.clone() })
+    // The caller may be on a runtime already, where it cannot block on another.
+    std::thread::scope(|scope| scope.spawn(|| terminal::runtime()?.block_on(connect)).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn cluster_id(view: &ClusterView) -> Option<String> {
+    view.layout.cluster.map(|cluster| cluster.to_string())
 }
 
 fn resolves_to(name: &str, ip: IpAddr) -> bool {
     (name, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == ip))
-}
-
-fn closed_port(port: &str, flag: &str) -> Failure {
-    Failure::NoNode(format!(
-        "this command needs a server's {port} port, but none is open to this host; start the \
-         nodes with {flag}, or use --data on a node's host"
-    ))
 }
 
 /// Client options for the node that runs on `data`. The caller adds the token.

@@ -81,6 +81,7 @@ mod playground;
 mod production;
 mod prometheus;
 mod proxy;
+mod published_ports;
 mod query_plans;
 mod readiness;
 mod readme;

@@ -1,8 +1,7 @@
 //! `--advertise*`, `--role` and `--new-node-strategy`.
 
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_tests::{
@@ -10,26 +9,7 @@ use quorate_tests::{
     eventually, holds_for, quorate, with_database_on,
 };
 
-/// Forwards `port + 10000` on all interfaces to `port` on loopback, as a NAT port mapping does.
-fn forward(port: u16, done: &AtomicBool) {
-    let listener = TcpListener::bind(("0.0.0.0", port + 10_000)).expect("a free port");
-    listener.set_nonblocking(true).expect("a non-blocking socket");
-    while !done.load(Ordering::Relaxed) {
-        let Ok((outer, _)) = listener.accept() else {
-            std::thread::sleep(Duration::from_millis(10));
-            continue;
-        };
-        let Ok(inner) = TcpStream::connect(("127.0.0.1", port)) else { continue };
-        for streams in [[&outer, &inner], [&inner, &outer]] {
-            let [mut from, mut to] = streams.map(|end| end.try_clone().expect("a descriptor"));
-            std::thread::spawn(move || {
-                let _ = to.set_nodelay(true);
-                let _ = std::io::copy(&mut from, &mut to);
-                let _ = to.shutdown(Shutdown::Both);
-            });
-        }
-    }
-}
+use super::published_ports::forward;
 
 #[test]
 fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
@@ -41,7 +21,7 @@ fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
             for (flag, port) in
                 [("--advertise", 2434), ("--advertise-http", 2480), ("--advertise-client", 2424)]
             {
-                scope.spawn(move || lab.inside(host, move || forward(port, done)));
+                forward(scope, (lab, host), ("0.0.0.0", port + 10_000), ("127.0.0.1", port), done);
                 node = node.with([flag, &format!("10.77.0.{host}:1{port}")]);
             }
             node
