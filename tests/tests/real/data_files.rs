@@ -239,3 +239,21 @@ fn shell_import_follows_the_header_and_the_output_mode() {
         node.run_with(&["shell", "demo"], &[], &script).assert(1, &[option]);
     }
 }
+
+#[test]
+fn rows_are_packed_unless_they_are_too_wide() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    // An import would only be slower if the server refused this.
+    let packed = nodes[0].query("demo", "SELECT c0 FROM _quorate_packed_rows(x'0100')");
+    assert_eq!(packed, Ok(vec![json!([null])]));
+    let row = |prefix: &str| {
+        Vec::from_iter((1..=2000).map(|at| format!("{prefix}{at}"))).join(",") + "\n"
+    };
+    let file = lab.file("wide.csv", &(row("c") + &row("").repeat(20)));
+    nodes[0].run_ok(&["import", "demo", &file, "--create"]);
+    assert_eq!(
+        nodes[0].query("demo", "SELECT sum(c1), sum(c2000) FROM wide"),
+        Ok(vec![json!([20, 40_000])])
+    );
+}

@@ -15,6 +15,7 @@ pub(super) mod functions;
 pub(super) mod inputs;
 pub(super) mod like;
 pub(super) mod memory;
+pub(super) mod packed_rows;
 pub(super) mod preupdate;
 pub(super) mod query_table;
 pub(super) mod reads;

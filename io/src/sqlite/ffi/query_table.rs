@@ -110,12 +110,25 @@ unsafe extern "C" fn best_index(
     table: *mut ffi::sqlite3_vtab,
     info: *mut ffi::sqlite3_index_info,
 ) -> c_int {
-    // SAFETY: `table` comes from `connect`. `info` is valid during the call, and both of its arrays
-    // have `nConstraint` elements.
+    // SAFETY: `table` comes from `connect`, and `info` is valid during the call.
     unsafe {
-        let Query::Function { arguments, .. } = (*table.cast::<Table>()).query else {
-            return ffi::SQLITE_OK;
-        };
+        match (*table.cast::<Table>()).query {
+            Query::Function { arguments, .. } => ask_for_arguments(info, arguments),
+            Query::Fixed(_) => ffi::SQLITE_OK,
+        }
+    }
+}
+
+/// Plans a call of a table-valued function whose first columns are its `arguments`.
+///
+/// # Safety
+/// `info` must be the argument of the running `xBestIndex`.
+pub(super) unsafe fn ask_for_arguments(
+    info: *mut ffi::sqlite3_index_info,
+    arguments: c_int,
+) -> c_int {
+    // SAFETY: guaranteed by the caller. Both arrays have `nConstraint` elements.
+    unsafe {
         let info = &mut *info;
         info.estimatedCost = CALL_COST;
         let count = usize::try_from(info.nConstraint).unwrap_or(0);
@@ -222,7 +235,7 @@ unsafe fn start(cursor: *mut Cursor, values: &[*mut ffi::sqlite3_value]) -> rusq
 ///
 /// # Safety
 /// `table` must come from `connect`, and `message` must be a C string.
-unsafe fn set_error(table: *mut ffi::sqlite3_vtab, message: *const c_char) {
+pub(super) unsafe fn set_error(table: *mut ffi::sqlite3_vtab, message: *const c_char) {
     // SAFETY: guaranteed by the caller. SQLite frees the copy.
     unsafe {
         ffi::sqlite3_free((*table).zErrMsg.cast());

@@ -5,6 +5,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
 use quorate_core::sql::{Statement, Value};
+use quorate_io::sqlite::PackedRows;
 
 use super::columns::{Column, match_names};
 use super::options::{ImportOptions, OnConflict};
@@ -13,11 +14,10 @@ use crate::commands::script::literals::quoted;
 use crate::commands::shell::errors::ShellError;
 use crate::commands::shell::session::Session;
 
-/// A statement takes rows until it has this many parameters. Its text then still fits in the
-/// server's cache of compiled statements.
-const PARAMETERS_MAX: usize = 2048;
+/// A statement takes rows until it has this many values. After an error, they are inserted singly.
+const VALUES_MAX: usize = 4096;
 /// A request takes statements until their values have this size.
-const REQUEST_BYTES: usize = 1024 * 1024;
+const REQUEST_BYTES: usize = 2 * 1024 * 1024;
 
 /// The numbers of rows that a file had, that were written, and that were left out as empty.
 #[derive(Clone, Copy, Default, Debug)]
@@ -30,25 +30,38 @@ pub(crate) struct Counts {
 /// The statement for rows that have the same columns.
 struct Shape {
     head: String,
-    /// The parameters of one row, such as `(?,?)`.
-    row: String,
     tail: String,
     /// The index of each field and of its column.
     pairs: Vec<(usize, usize)>,
 }
 
 impl Shape {
+    /// A statement with a parameter for each of `values`.
     fn statement(&self, values: &[Value]) -> Statement {
-        let rows = vec![self.row.as_str(); values.len() / self.pairs.len()].join(",");
-        Statement::with(format!("{}{rows}{}", self.head, self.tail), values)
+        let row = format!("({})", vec!["?"; self.pairs.len()].join(","));
+        let rows = vec![row.as_str(); values.len() / self.pairs.len()].join(",");
+        Statement::with(format!("{} VALUES{rows}{}", self.head, self.tail), values)
     }
 }
 
 /// The rows of one statement.
 struct Chunk {
     shape: Arc<Shape>,
-    values: Vec<Value>,
+    rows: PackedRows,
     lines: Vec<usize>,
+}
+
+impl Chunk {
+    fn statement(&self, may_pack: bool) -> Statement {
+        let Shape { head, tail, pairs } = &*self.shape;
+        if !may_pack || pairs.len() > PackedRows::WIDTH_MAX.into() {
+            return self.shape.statement(&self.rows.values());
+        }
+        let columns = Vec::from_iter((0..pairs.len()).map(|at| format!("c{at}"))).join(",");
+        // Without `WHERE`, SQLite would take the `ON` of an upsert for that of a join.
+        let sql = format!("{head} SELECT {columns} FROM {}(?) WHERE 1{tail}", PackedRows::TABLE);
+        Statement::with(sql, [Value::Blob(self.rows.as_bytes().to_vec())])
+    }
 }
 
 /// The statements of one request, and their rows for finding the line of an error.
@@ -69,9 +82,13 @@ impl Table {
         mut records: Box<dyn Records>,
         on_request: impl Fn(),
     ) -> Result<Counts, ShellError> {
+        // An owner of release 0.3 lacks the table.
+        let probe = format!("SELECT 1 FROM {}(x'01')", PackedRows::TABLE);
+        let may_pack = session.run_all(vec![Statement::new(probe)]).is_ok();
         let (sender, requests) = sync_channel(1);
         // Not joined after an error, since it may be waiting for a pipe.
-        let reader = thread::Builder::new().spawn(move || self.read(&mut *records, &sender));
+        let reader =
+            thread::Builder::new().spawn(move || self.read(&mut *records, &sender, may_pack));
         let reader = reader.map_err(|error| format!("cannot start a thread: {error}"))?;
         let mut written = 0;
         for (statements, chunks) in requests {
@@ -87,9 +104,10 @@ impl Table {
         &self,
         records: &mut dyn Records,
         sender: &SyncSender<Request>,
+        may_pack: bool,
     ) -> Result<Counts, String> {
         let send = |chunks: Vec<Chunk>| {
-            let statements = chunks.iter().map(|it| it.shape.statement(&it.values)).collect();
+            let statements = chunks.iter().map(|it| it.statement(may_pack)).collect();
             sender.send((statements, chunks)).map_err(|_| "the import has ended".to_owned())
         };
         let (mut record, mut chunks, mut bytes, mut rows) =
@@ -107,7 +125,7 @@ impl Table {
                 _ => current.insert(shape_of(&record.names, record.line)?),
             };
             let has_room = |chunk: &Chunk| {
-                chunk.values.len() < PARAMETERS_MAX
+                chunk.lines.len() * shape.pairs.len() < VALUES_MAX
                     && (Arc::ptr_eq(&chunk.shape, shape) || chunk.shape.head == shape.head)
             };
             if !chunks.last().is_some_and(has_room) || bytes > 2 * REQUEST_BYTES {
@@ -118,7 +136,7 @@ impl Table {
                 bytes += size_of::<Statement>() + shape.head.len() + shape.tail.len();
                 chunks.push(Chunk {
                     shape: Arc::clone(shape),
-                    values: Vec::new(),
+                    rows: PackedRows::new(shape.pairs.len()),
                     lines: Vec::new(),
                 });
             }
@@ -127,7 +145,7 @@ impl Table {
                 let value = self.columns[column].value(record.field(field), &self.options);
                 let value = value.map_err(|problem| format!("line {}: {problem}", record.line))?;
                 bytes += value.bytes();
-                chunk.values.push(value);
+                chunk.rows.push(&value);
             }
             chunk.lines.push(record.line);
             rows += 1;
@@ -156,15 +174,16 @@ impl Table {
                 format!(" ON CONFLICT DO UPDATE SET {}", Vec::from_iter(assignments).join(", "))
             }
         };
-        let head = format!("INSERT INTO {}({}) VALUES", quoted(&self.name, '"'), columns.join(","));
-        Ok(Shape { head, row: format!("({})", vec!["?"; pairs.len()].join(",")), tail, pairs })
+        let head = format!("INSERT INTO {}({})", quoted(&self.name, '"'), columns.join(","));
+        Ok(Shape { head, tail, pairs })
     }
 }
 
 /// Finds the line of a failed request's error, by inserting the rows of its statement one by one.
 fn locate(session: &mut Session, chunks: &[Chunk], error: ShellError) -> ShellError {
     let Some(chunk) = error.statement.and_then(|index| chunks.get(index)) else { return error };
-    let rows = chunk.values.chunks(chunk.shape.pairs.len());
+    let values = chunk.rows.values();
+    let rows = values.chunks(chunk.shape.pairs.len());
     let single = session
         .is_writing()
         .then(|| session.run_all(rows.map(|row| chunk.shape.statement(row)).collect()));

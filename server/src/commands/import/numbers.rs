@@ -59,7 +59,11 @@ impl NumberFormat {
 
     /// The options with which `text`, which is no number in this format, would be one.
     pub(crate) fn advice(self, text: &str) -> Option<String> {
-        if !text.trim().trim_start_matches('-').starts_with(|c: char| c.is_ascii_digit()) {
+        let digits = text.trim().trim_start_matches('-');
+        let is_mark = |c: char| matches!(c, '.' | ',' | '\'') || c.is_whitespace();
+        if !digits.starts_with(|c: char| c.is_ascii_digit())
+            || !digits.chars().all(|c| c.is_ascii_digit() || is_mark(c))
+        {
             return None;
         }
         let formats = [

@@ -14,7 +14,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, ffi};
 
 use self::vector::{ElementType, Metric};
-use crate::sqlite::ffi::{memory, query_table};
+use crate::sqlite::ffi::{memory, packed_rows, query_table};
 
 type Function = fn(&Context<'_>) -> rusqlite::Result<Value>;
 
@@ -46,6 +46,7 @@ const FUNCTIONS: [(&str, i32, Function); 15] = [
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     query_table::register(conn, "vector_top_k", &vector_index::TOP_K)?;
     query_table::register(conn, "generate_series", &series::SERIES)?;
+    packed_rows::register(conn)?;
     django::install(conn)?;
     // For `.schema` in the `sqlite3` program, which defines these to qualify and indent a statement.
     for (name, arguments) in [("shell_add_schema", 3), ("shell_format_schema", 2)] {
