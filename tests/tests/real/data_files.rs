@@ -87,7 +87,9 @@ fn refusal_names_the_option_with_which_the_file_gives_the_same_rows() {
         |text: &str| Vec::from_iter(text.chars().map(|c| u8::try_from(c).expect("Latin-1")));
     let german = "Preisliste;;;\r\n\r\nsku;name;unit_price;stock\r\n1;Café;1.234,50;\r\n\
         2;\"Pot, \"\"big\"\"\";3;7\r\n3;;0,25;0\r\n";
-    let steps: [(Vec<u8>, &[(&str, &[&str])]); 6] = [
+    /// A part of the refusal, and the flags that it names.
+    type Step = (&'static str, &'static [&'static str]);
+    let steps: [(Vec<u8>, &[Step]); 6] = [
         (
             western(german),
             &[

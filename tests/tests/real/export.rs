@@ -79,7 +79,7 @@ fn values_that_an_import_would_change_are_reported() {
     ] {
         node.run(&["export", "demo", &file, "--query", query]).assert(1, &[problem]);
     }
-    let files = quorate_tests::list_dir(&lab.path(""));
+    let files = quorate_tests::list_dir(lab.path(""));
     assert!(!format!("{files:?}").contains("failed"), "{files:?}");
 }
 

@@ -238,7 +238,7 @@ impl Records for CsvRecords {
         while self.next_row(record)? {
             self.drop_needed_quotes(record);
             if is_empty(record) {
-                // Nobody misses the blank lines of a file whose rows have several fields.
+                // A blank line is no row if rows have several fields, so it is not reported.
                 self.empty_rows += u64::from(record.places.len() == self.names.len());
                 continue;
             }

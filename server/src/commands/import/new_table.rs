@@ -63,7 +63,7 @@ impl Survey {
         }
     }
 
-    /// Fails if the column would be one of numbers, but for values that an option or an edit mends.
+    /// Fails if an option or a small edit would make every value of the column a number.
     fn check(&self, options: &ImportOptions, is_typed: bool) -> Result<(), String> {
         let (Some((line, word)), 0) = (&self.first_word, self.strings) else {
             return Ok(());

@@ -28,8 +28,8 @@ impl NumberFormat {
         parse_plain(&self.to_plain(text.trim())?)
     }
 
-    /// Reads an integer, which may be written as `3.0`. `1.000` may be a thousand, and `1.2E+11` is
-    /// what a spreadsheet leaves of a longer number, so neither is accepted.
+    /// Reads an integer, which may be written as `3.0`. `1.000` may be a thousand, and `1.2E+11` may
+    /// have been rounded by a spreadsheet, so neither is accepted.
     pub(super) fn parse_integer(self, text: &str) -> Option<i64> {
         let text = self.to_plain(text.trim())?;
         let whole = text.strip_suffix(".0").or_else(|| text.strip_suffix(".00"));

@@ -52,7 +52,7 @@ pub(crate) struct ImportOptions {
     /// With --create: make these columns TEXT, or all of them with '*'
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     pub(crate) text: Vec<String>,
-    /// What to do with a row whose primary or unique key is taken
+    /// Action for a row whose primary or unique key is taken
     #[arg(long, value_enum, default_value_t, value_name = "ACTION", ignore_case = true)]
     pub(crate) on_conflict: OnConflict,
     /// Encoding of a file without a byte order mark, such as windows-1252 [default: utf-8]

@@ -215,7 +215,7 @@ impl<'s> Interpreter<'s> {
             _ => Statement::new(sql),
         };
         let keyword = first_word(sql);
-        // An error empties the queue, so a script that goes on after errors cannot use it.
+        // An error empties the queue, so a script that continues after errors cannot use it.
         if is_quiet
             && bail
             && WRITE_KEYWORDS.contains(&keyword.as_str())
