@@ -170,7 +170,8 @@ fn build(input: &Input) -> Result<File, String> {
     if ended_by == "ROLLBACK" {
         return Err("it ends with ROLLBACK, which marks a dump that failed".to_owned());
     }
-    if ended_by.is_empty() && builder.is_empty().map_err(|error| error.to_string())? {
+    // `sqlite3` dumps a mistyped file name as an empty database.
+    if builder.is_empty().map_err(|error| error.to_string())? {
         return Err("it is not a SQLite database and creates no tables".to_owned());
     }
     builder.finish().map_err(|error| error.to_string())
@@ -221,8 +222,7 @@ mod tests {
         build(dump.as_bytes()).unwrap();
         let failed = dump.replace("COMMIT;", "ROLLBACK; -- due to errors");
         assert!(build(failed.as_bytes()).unwrap_err().contains("ROLLBACK"));
-        let empty = build(&b"BEGIN TRANSACTION;\nCOMMIT;\n"[..]).unwrap();
-        assert!(empty.metadata().unwrap().len() > 0);
+        assert!(build(b"BEGIN TRANSACTION;\nCOMMIT;\n").unwrap_err().contains("creates no tables"));
     }
 
     #[test]

@@ -151,6 +151,8 @@ fn malformed_file_names_its_line_and_changes_nothing() {
     }
     import(&lab, &node, "items.csv", "{\"sku\": 1}\n", &[]).assert(1, &["line 1", "--format json"]);
     import(&lab, &node, "items.csv", "PK\x03\x04", &[]).assert(1, &["save the sheet as CSV"]);
+    import(&lab, &node, "items.csv", "'name'\n'a'\n", &[])
+        .assert(1, &["line 1: the quotation marks"]);
     import(&lab, &node, "items.csv", "", &[]).assert(1, &["the file is empty"]);
 }
 
@@ -171,6 +173,8 @@ fn conflicts_keep_or_update_rows_without_touching_their_children() {
     with("sku,name\n-1,bad\n", "skip").assert(1, &["line 2: CHECK"]);
     with("sku,name,part_of\n-1,lost,-2\n", "fail")
         .assert(1, &["FOREIGN KEY", "Nothing was imported"]);
+    with("sku,name\n,first\n5000,second\n", "skip")
+        .assert(1, &["line 2: the key \"sku\" is empty"]);
     with("sku,name\n1,jug\n", "update").assert(0, &["1 row imported"]);
     let expected = [json!([0, "cup", null]), json!([1, "jug", null]), json!([2, "", 1])];
     assert_eq!(node.query("demo", "SELECT * FROM items WHERE sku < 3").expect("rows"), expected);

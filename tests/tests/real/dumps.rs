@@ -246,6 +246,50 @@ fn dump_without_a_transaction_loads_whole_or_not_at_all() {
 }
 
 #[test]
+fn dump_adds_to_a_database_without_harming_its_counters_and_indexes() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let node = &nodes[0];
+    let load = |route: &[&str], script: &str| node.run_with(route, &[], script);
+    let (shell, import) = (&["shell", "demo"][..], &["import", "demo", "-"][..]);
+    let schema = "CREATE TABLE docs(id INTEGER PRIMARY KEY AUTOINCREMENT, body);
+        CREATE VIRTUAL TABLE words USING fts5(body, content=docs, content_rowid=id);
+        CREATE TRIGGER indexed AFTER INSERT ON docs BEGIN
+          INSERT INTO words(rowid, body) VALUES(new.id, new.body); END;
+        INSERT INTO docs VALUES (2, 'apple'), (3, 'pear'), (100, 'gone'); DELETE FROM docs WHERE id = 100;";
+    load(shell, schema).assert(0, &[]);
+    let counters = "SELECT group_concat(name || seq, ' ' ORDER BY name) FROM sqlite_sequence";
+    let dump = format!(
+        "{HEADER}CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT);\nINSERT INTO s VALUES(1);\n\
+         DELETE FROM sqlite_sequence;\nINSERT INTO sqlite_sequence VALUES('s',9);\nCOMMIT;\n"
+    );
+    for route in [shell, import] {
+        load(route, &dump.replace("COMMIT", "ROLLBACK")).assert(1, &["a dump that failed"]);
+        load(route, &dump).assert(0, &[]);
+        assert_eq!(query(node, "demo", counters), "docs100 s9");
+        let data = "INSERT INTO s VALUES(2);\nINSERT INTO sqlite_sequence VALUES('s',12);\n\
+            INSERT INTO sqlite_stat1 VALUES('s',NULL,'1');\n";
+        load(route, data).assert(0, &[]);
+        assert_eq!(query(node, "demo", counters), "docs100 s12");
+        node.run_ok(&["sql", "demo", "DROP TABLE s"]);
+    }
+
+    let data = node.run_ok(&["export", "demo", "--data-only"]);
+    node.run_ok(&["sql", "demo", "DELETE FROM docs"]);
+    load(import, &data).assert(0, &[]);
+    assert_eq!(
+        query(node, "demo", "SELECT group_concat(rowid || body) FROM words('pear')"),
+        "3pear"
+    );
+    node.run_ok(&["sql", "demo", "CREATE VIRTUAL TABLE bare USING fts5(body, content='')"]);
+    node.run(&["export", "demo", "--data-only"]).assert(1, &["index bare has no content"]);
+
+    // Python's `iterdump` sorts the tables by name.
+    let python = D1.replace("PRAGMA defer_foreign_keys=TRUE", "BEGIN TRANSACTION") + "COMMIT;\n";
+    load(shell, &python).assert(0, &[]);
+}
+
+#[test]
 fn imported_script_is_one_transaction() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);

@@ -20,7 +20,9 @@ impl CsvWriter {
         let mut output = String::new();
         for (index, name) in self.names.iter().enumerate() {
             output.extend((index > 0).then_some(char::from(self.separator)));
-            let is_odd = looks_like_json(name.as_bytes()) || name.starts_with("sep=");
+            let is_odd = name.starts_with('\'')
+                || looks_like_json(name.as_bytes())
+                || name.starts_with("sep=");
             push_csv_field(&mut output, name, is_odd || self.is_ambiguous(name));
         }
         output + "\n"

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use quorate_core::sql::Value;
+use quorate_core::sql::lexer::{Token, lexemes};
 
 use super::table::{for_each_batch, select, stored_columns};
 use crate::commands::row_format::text_of;
@@ -74,8 +75,24 @@ fn dump(
     }
     if options.data_only {
         let has_rows = |object: &&SchemaObject| matches!(&*object.kind, "table" | "virtual");
-        for table in objects.iter().filter(has_rows).filter(|table| !is_system(&table.name)) {
+        let tables = objects.iter().filter(has_rows).filter(|table| !is_system(&table.name));
+        let (indexes, tables): (Vec<_>, Vec<_>) =
+            tables.partition(|it| content_table(it).is_some());
+        if let Some(index) =
+            indexes.iter().find(|it| content_table(it).is_some_and(|it| it.is_empty()))
+        {
+            let name = &index.name;
+            return Err(format!(
+                "the full-text index {name} has no content, so only a dump with the schema can hold it"
+            )
+            .into());
+        }
+        for table in tables {
             dump_rows(session, table, options, &mut output)?;
+        }
+        // Triggers may or may not have indexed those rows.
+        for name in indexes.iter().map(|index| identifier(&index.name)) {
+            output.line(&format!("INSERT INTO {name}({name}) VALUES('rebuild');"))?;
         }
         return output.flush();
     }
@@ -117,6 +134,14 @@ fn dump(
     }
     output.line("COMMIT;")?;
     output.flush()
+}
+
+/// The option `content` of a full-text index that does not store its text.
+fn content_table(table: &SchemaObject) -> Option<String> {
+    let words = (table.kind == "virtual").then(|| lexemes(&table.sql))?;
+    let option =
+        words.windows(3).find(|it| it[0].names("content") && it[1].token == Token::Other('='));
+    Some(option?[2].name().into_owned())
 }
 
 fn is_system(name: &str) -> bool {

@@ -13,9 +13,11 @@ use crate::commands::script::literals::parse_blob_literal;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ColumnKind {
     Integer,
-    Number,
+    Real,
+    /// A number whose digits matter.
+    Decimal,
     Boolean,
-    /// ISO 8601 text or a number, which are what SQLite's functions read.
+    /// ISO 8601 text, a Unix time or a Julian day, which SQLite's functions read.
     Date,
     Text,
     /// A BLOB or any other value.
@@ -35,9 +37,8 @@ impl ColumnKind {
             _ if has(&["CHAR", "CLOB", "TEXT"]) => Self::Text,
             "" | "ANY" => Self::Untyped,
             _ if has(&["BLOB"]) => Self::Untyped,
-            _ if has(&["REAL", "FLOA", "DOUB", "NUMERIC", "NUMBER", "DECIMAL", "MONEY"]) => {
-                Self::Number
-            }
+            _ if has(&["REAL", "FLOA", "DOUB"]) => Self::Real,
+            _ if has(&["NUMERIC", "NUMBER", "DECIMAL", "MONEY"]) => Self::Decimal,
             _ if has(&["BOOL"]) => Self::Boolean,
             _ if has(&["DATE", "TIMESTAMP"]) => Self::Date,
             _ => Self::Other,
@@ -49,8 +50,14 @@ impl ColumnKind {
         match (self, value) {
             (Self::Untyped | Self::Other, _) | (_, Value::Null) => true,
             (_, Value::Blob(_)) => false,
-            (Self::Text, _) | (_, Value::Integer(_)) => true,
-            (Self::Number | Self::Date, Value::Real(_)) => true,
+            // A smaller number is a year, a day and month, or the serial number of a spreadsheet.
+            (Self::Date, Value::Integer(integer)) => {
+                *integer == 0 || integer.unsigned_abs() >= 1_000_000
+            }
+            (Self::Date, Value::Real(real)) => real.abs() >= 1e6,
+            (Self::Text, _)
+            | (_, Value::Integer(_))
+            | (Self::Real | Self::Decimal, Value::Real(_)) => true,
             (Self::Date, Value::Text(text)) => is_iso_date(text),
             _ => false,
         }
@@ -63,6 +70,8 @@ pub(super) struct Column {
     pub(super) name: String,
     pub(super) kind: ColumnKind,
     pub(super) is_required: bool,
+    /// Whether it is part of the primary key.
+    pub(super) is_key: bool,
 }
 
 impl Column {
@@ -75,7 +84,7 @@ impl Column {
         (text, spelling): (&str, Spelling),
         options: &ImportOptions,
     ) -> Result<Value, String> {
-        use ColumnKind::{Boolean, Date, Integer, Other, Text, Untyped};
+        use ColumnKind::{Boolean, Date, Decimal, Integer, Other, Real, Text, Untyped};
         let numbers =
             if spelling == Spelling::Number { NumberFormat::PLAIN } else { options.numbers() };
         let as_text = || Value::Text(text.to_owned());
@@ -97,16 +106,24 @@ impl Column {
             (Text, Spelling::Plain) if options.mixed_types => {
                 Some(parse_blob_literal(text).map_or_else(as_text, Value::Blob))
             }
+            // SQLite turns such text into a number, as `123e4567` into an infinity.
+            (Other, Spelling::Plain | Spelling::Text) if NumberFormat::PLAIN.is_code(text) => None,
             (Text, _) | (Untyped | Other, Spelling::Text) => Some(as_text()),
             (Untyped, Spelling::Plain) if is_sqlite3 => Some(as_text()),
             (Untyped | Other, _) => Some(untyped_value(text, spelling, numbers)),
             (_, Spelling::Text) if options.mixed_types => Some(as_text()),
             _ if text.trim().is_empty() => Some(Value::Null),
+            (Integer, Spelling::Number) if text.contains(['e', 'E']) => {
+                let plain = text.parse().ok().filter(|real: &f64| real.abs() < 1e15);
+                plain.and_then(|real| real.to_string().parse().ok()).map(Value::Integer)
+            }
             (Integer | Boolean, _) => {
                 numbers.parse_integer(text).or_else(|| self.truth(text)).map(Value::Integer)
             }
             (Date, _) if is_iso_date(text) => Some(as_text()),
-            (ColumnKind::Number | Date, _) => numbers.parse(text).map(Value::from),
+            (Date, _) => numbers.parse(text).map(Value::from).filter(|value| Date.fits(value)),
+            (Decimal, _) if numbers.has_too_many_digits(text) => None,
+            (Real | Decimal, _) => numbers.parse(text).map(Value::from),
         };
         let mixed = || options.mixed_types.then(|| untyped_value(text, spelling, numbers));
         fitting.or_else(mixed).ok_or_else(|| self.misfit(text, spelling, numbers))
@@ -127,7 +144,9 @@ impl Column {
             ColumnKind::Boolean => "true, false, 1 or 0",
             ColumnKind::Date => "a date such as 2026-12-31",
             ColumnKind::Text => "text",
-            _ => "a number",
+            ColumnKind::Decimal => "a number of up to 17 digits",
+            ColumnKind::Other => "text that SQLite does not turn into a number (declare it TEXT)",
+            ColumnKind::Real | ColumnKind::Untyped => "a number",
         };
         let advice = match numbers.advice(text) {
             Some(options) if spelling != Spelling::Number => {
@@ -225,8 +244,12 @@ mod tests {
     use super::*;
 
     fn value(declared: &str, text: &str, spelling: Spelling) -> Result<Value, String> {
-        let column =
-            Column { name: "c".into(), kind: ColumnKind::of(declared), is_required: false };
+        let column = Column {
+            name: "c".into(),
+            kind: ColumnKind::of(declared),
+            is_required: false,
+            is_key: false,
+        };
         column.value((text, spelling), &ImportOptions::default())
     }
 
@@ -237,6 +260,7 @@ mod tests {
             ("INTEGER", "", Plain, Value::Null),
             ("BIGINT", "", Text, Value::Null),
             ("INTEGER", " 007 ", Text, Value::Integer(7)),
+            ("INTEGER", "1e3", Number, Value::Integer(1000)),
             ("BOOLEAN", "Yes", Plain, Value::Integer(1)),
             ("DECIMAL(9,2)", "1.50", Plain, Value::Real(1.5)),
             ("DATETIME", "2026-01-02 03:04", Plain, Value::Text("2026-01-02 03:04".into())),
@@ -255,10 +279,13 @@ mod tests {
     fn misfits_name_the_option_that_helps() {
         for (declared, text, option) in [
             ("REAL", "12,50", "--decimal-comma"),
-            ("INTEGER", "1,000", "--thousands ,"),
+            ("INTEGER", "1,000", "--thousands ','"),
             ("INTEGER", "NA", "--null 'NA'"),
             ("INTEGER", "1.5", "--mixed-types"),
             ("DATE", "01/02/2026", "--mixed-types"),
+            ("DATE", "45322", "a date"),
+            ("UUID", "123e4567", "declare it TEXT"),
+            ("DECIMAL(20,2)", "12345678901234567.89", "17 digits"),
         ] {
             let error = value(declared, text, Spelling::Plain).unwrap_err();
             assert!(error.contains(option), "{error}");

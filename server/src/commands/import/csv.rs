@@ -25,7 +25,7 @@ pub(super) struct CsvRecords {
     is_separator_given: bool,
     /// The file quotes names that need no quotes, so its quotes say nothing about a value.
     quotes_everything: bool,
-    null: Option<String>,
+    null: Vec<String>,
     has_null_mark: bool,
     empty_rows: u64,
 }
@@ -56,7 +56,7 @@ impl CsvRecords {
             is_separator_given: options.separator.is_some(),
             quotes_everything: false,
             null: options.null.clone(),
-            has_null_mark: options.sqlite3.is_none(),
+            has_null_mark: options.sqlite3.is_none() && options.null.is_empty(),
             empty_rows: 0,
         };
         let skipped = csv.skip_lines(options.skip)?;
@@ -73,6 +73,21 @@ impl CsvRecords {
         if is_header {
             if !has_row {
                 return Err("the file is empty: it has no header".to_owned());
+            }
+            let is_enclosed = |quote| {
+                first.fields().all(|(name, spelling)| {
+                    spelling == Spelling::Plain
+                        && name.len() > 1
+                        && name.starts_with(quote)
+                        && name.ends_with(quote)
+                })
+            };
+            if is_enclosed('\'') || is_enclosed('"') {
+                return Err(format!(
+                    "line {}: the quotation marks around the fields would become part of them. Save \
+                     the file with \" around a field and \"\" inside it, and do not use --no-quotes",
+                    first.line
+                ));
             }
             let needs_quotes = |name: &str| !name.chars().all(|c| c.is_alphabetic() || c == '_');
             csv.quotes_everything =
@@ -184,11 +199,11 @@ impl CsvRecords {
     fn mark_nulls(&self, record: &mut Record) {
         for (range, spelling) in record.places.iter_mut().filter(|(_, it)| *it == Spelling::Plain) {
             let text = &record.text[range.clone()];
-            match self.null.as_deref() {
-                Some(null) if text == null => *spelling = Spelling::Null,
-                Some(_) if text.is_empty() => *spelling = Spelling::Text,
-                None if self.has_null_mark && text == NULL_MARK => *spelling = Spelling::Null,
-                _ => {}
+            if self.null.iter().any(|null| null == text) || self.has_null_mark && text == NULL_MARK
+            {
+                *spelling = Spelling::Null;
+            } else if text.is_empty() && !self.null.is_empty() {
+                *spelling = Spelling::Text;
             }
         }
     }
@@ -227,7 +242,13 @@ impl CsvRecords {
         }
         let is_plain = record.places.iter().all(|(_, spelling)| *spelling == Spelling::Plain);
         if is_plain && repeats_header(record.fields().map(|(text, _)| text), &self.names) {
-            return Err(format!("line {line} is a header, not data; remove it{}", skip()));
+            let problem = format!("line {line} is a header, not data");
+            return Err(match self.header_line {
+                0 if line <= TITLE_LINES_MAX => {
+                    format!("{problem}; leave it out with --skip {line}")
+                }
+                _ => format!("{problem}; remove it{}", skip()),
+            });
         }
         Ok(())
     }

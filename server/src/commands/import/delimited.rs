@@ -15,7 +15,7 @@ const BUFFER_BYTES: usize = 256 * 1024;
 /// No request can carry a longer row, even if it is a BLOB in hexadecimal digits.
 const ROW_BYTES_MAX: usize = 1_000_000_000;
 const QUOTE_ADVICE: &str = "A field with a quotation mark must be enclosed in them, with its own \
-    doubled. If the file never encloses fields, use --no-quotes";
+    doubled, not escaped with a backslash. If the file never encloses fields, use --no-quotes";
 
 /// The punctuation of a file.
 #[derive(Clone, Copy)]

@@ -144,6 +144,17 @@ impl Table {
             for &(field, column) in &shape.pairs {
                 let value = self.columns[column].value(record.field(field), &self.options);
                 let value = value.map_err(|problem| format!("line {}: {problem}", record.line))?;
+                if value == Value::Null
+                    && self.columns[column].is_key
+                    && self.options.on_conflict != OnConflict::Fail
+                {
+                    // A generated key could be that of a later row, which would then be lost.
+                    return Err(format!(
+                        "line {}: the key {:?} is empty, which --on-conflict does not allow. To have \
+                         all keys generated, use --ignore {1:?}",
+                        record.line, self.columns[column].name
+                    ));
+                }
                 bytes += value.bytes();
                 chunk.rows.push(&value);
             }
@@ -165,14 +176,15 @@ impl Table {
             Vec::from_iter(pairs.iter().map(|(_, at)| quoted(&self.columns[*at].name, '"')));
         // `OR IGNORE` would also skip rows that violate a CHECK, and `OR REPLACE` would delete the
         // children of a row.
+        let updated = pairs.iter().zip(&columns).filter(|((_, at), _)| !self.columns[*at].is_key);
+        let assignments =
+            Vec::from_iter(updated.map(|(_, column)| format!("{column} = excluded.{column}")));
         let tail = match self.options.on_conflict {
             OnConflict::Fail => String::new(),
-            OnConflict::Skip => " ON CONFLICT DO NOTHING".to_owned(),
-            OnConflict::Update => {
-                let assignments =
-                    columns.iter().map(|column| format!("{column} = excluded.{column}"));
-                format!(" ON CONFLICT DO UPDATE SET {}", Vec::from_iter(assignments).join(", "))
+            OnConflict::Update if !assignments.is_empty() => {
+                format!(" ON CONFLICT DO UPDATE SET {}", assignments.join(", "))
             }
+            OnConflict::Skip | OnConflict::Update => " ON CONFLICT DO NOTHING".to_owned(),
         };
         let head = format!("INSERT INTO {}({})", quoted(&self.name, '"'), columns.join(","));
         Ok(Shape { head, tail, pairs })

@@ -10,6 +10,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use super::options::ImportOptions;
 use super::record::{Record, Records, Spelling};
 use crate::commands::input::{Input, Pass, Reader, TextEncoding, check_not_binary};
 
@@ -33,10 +34,14 @@ pub(super) struct JsonRecords {
     line: usize,
     place: Place,
     rows: u64,
+    null: Vec<String>,
 }
 
 impl JsonRecords {
-    pub(super) fn open((input, pass): (&Input, Pass), skip: usize) -> Result<Self, String> {
+    pub(super) fn open(
+        (input, pass): (&Input, Pass),
+        options: &ImportOptions,
+    ) -> Result<Self, String> {
         let (encoding, input) = (input.encoding, input.text(pass)?);
         let mut json = Self {
             input,
@@ -46,8 +51,9 @@ impl JsonRecords {
             line: 1,
             place: Place::Outside,
             rows: 0,
+            null: options.null.clone(),
         };
-        while json.line <= skip && json.peek()?.is_some() {
+        while json.line <= options.skip && json.peek()?.is_some() {
             json.advance(1);
         }
         json.peek()?;
@@ -93,6 +99,9 @@ impl JsonRecords {
                         "line {line}: the array never ends, so it may be truncated"
                     ));
                 }
+                (AfterComma, Some(b']')) => {
+                    return Err(format!("line {line}: JSON allows no comma before ]"));
+                }
                 (AfterElement, _) => {
                     return Err(format!("line {line}: expected , or ] in the array"));
                 }
@@ -132,6 +141,11 @@ impl JsonRecords {
             push_value(record, value.get())
                 .map_err(|error| format!("line {line}: {}", cause(&error)))?;
         }
+        for (range, spelling) in record.places.iter_mut().filter(|(_, it)| *it == Spelling::Text) {
+            if self.null.iter().any(|null| *null == record.text[range.clone()]) {
+                *spelling = Spelling::Null;
+            }
+        }
         Ok(Some(length))
     }
 
@@ -166,18 +180,26 @@ impl Records for JsonRecords {
         if self.place != Place::Outside {
             self.place = Place::AfterElement;
         } else if self.rows == 1
-            && let Some(list) =
-                record.fields().position(|it| it.1 == Spelling::Plain && it.0.starts_with("[{"))
+            && let Some(problem) = wrapped_rows(record)
             && !self.find_object()?
         {
             return Err(format!(
-                "line {}: the file is one object, whose member {name:?} seems to have the rows. \
-                 Extract them with `jq '.{name:?}'`, or enclose the object in [ ] if it is a row",
-                record.line,
-                name = record.names[list]
+                "line {}: the file is one object, {problem}. If the object is a row, enclose it in [ ]",
+                record.line
             ));
         }
         Ok(true)
+    }
+}
+
+/// Describes how an object seems to hold a whole table, if it does.
+fn wrapped_rows(record: &Record) -> Option<String> {
+    let is_nested = |(_, spelling): (&str, Spelling)| spelling == Spelling::Plain;
+    match record.fields().position(|field| is_nested(field) && field.0.starts_with("[{")) {
+        Some(list) => Some(format!("whose rows `jq '.{:?}'` would extract", record.names[list])),
+        None => (!record.places.is_empty() && record.fields().all(is_nested)).then(|| {
+            "whose members seem to be columns or rows; save one object for each row".to_owned()
+        }),
     }
 }
 
@@ -252,7 +274,10 @@ mod tests {
     use super::*;
 
     fn rows(json: impl AsRef<[u8]>) -> Result<Vec<String>, String> {
-        let mut reader = JsonRecords::open((&Input::of(json, TextEncoding::Utf8), Pass::Last), 0)?;
+        let mut reader = JsonRecords::open(
+            (&Input::of(json, TextEncoding::Utf8), Pass::Last),
+            &ImportOptions::default(),
+        )?;
         let (mut rows, mut record) = (Vec::new(), Record::default());
         while reader.next(&mut record)? {
             let fields = record.names.iter().zip(record.fields());
@@ -287,6 +312,8 @@ mod tests {
             (b"{\"a\":1}\n{\"a\":", "line 2: the object never ends"),
             (b"{\"a\":1}\n{\n'a':2}", "line 3 is not valid JSON"),
             (b"{\"a\":1}\n{\"a\":\"\xe9\"}", "line 2 is not UTF-8"),
+            (b"{\"a\":[1,2],\"b\":{\"0\":3}}", "line 1: the file is one object"),
+            (b"[{\"a\":1},]", "line 1: JSON allows no comma"),
             (b"[[1,2]]", "line 1: expected a JSON object"),
             (b"{\"data\":[{\"a\":1}]}", "line 1: the file is one object"),
         ] {

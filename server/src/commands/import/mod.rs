@@ -64,6 +64,7 @@ pub(crate) fn run(args: &Import) -> Result<(), Failure> {
     let Import { database, file, table, options, target } = args;
     let input = Input::open(file, options.encoding.unwrap_or_default()).map_err(Failure::Usage)?;
     let mut session = Session::connect(Some(database), target)?;
+    session.explains_interrupted_commit = true;
     let failed = |error: ShellError| error.in_file(&input.name).into_failure();
     let is_named = file != Path::new("-");
     let fallback =
@@ -82,7 +83,8 @@ pub(crate) fn run(args: &Import) -> Result<(), Failure> {
             load_script(&mut session, &mut Settings::silent(), &input, kind).map_err(failed)?;
         return print(&format!("{count} statement{} run\n", if count == 1 { "" } else { "s" }));
     }
-    let stem = is_named.then(|| stem_and_extension(file).0);
+    // The name of a pipe, such as /dev/fd/63, has no extension.
+    let stem = file.extension().map(|_| stem_and_extension(file).0);
     let table =
         table.as_deref().or(stem).ok_or_else(|| Failure::usage("name the table with --table"))?;
     let imported = import_rows(&mut session, (&input, format), table, options).map_err(failed)?;
@@ -153,9 +155,7 @@ pub(super) fn import_rows(
     let names = Vec::from_iter(existing.iter().map(|column| column.name.clone()));
     let open = |pass| -> Result<Box<dyn Records>, String> {
         Ok(match format {
-            Format::Json | Format::Jsonl => {
-                Box::new(JsonRecords::open((input, pass), options.skip)?)
-            }
+            Format::Json | Format::Jsonl => Box::new(JsonRecords::open((input, pass), options)?),
             _ => Box::new(CsvRecords::open((input, pass), format, options, &names)?),
         })
     };
@@ -211,6 +211,7 @@ fn table_columns(session: &mut Session, table: &str) -> Result<Vec<Column>, Shel
         name: text_of(row, 1).to_owned(),
         kind: ColumnKind::of(text_of(row, 2)),
         is_required: row.get(3) == Some(&Value::Integer(1)),
+        is_key: row.get(5) != Some(&Value::Integer(0)),
     };
     Ok(rows.iter().map(column).collect())
 }

@@ -171,8 +171,7 @@ fn add_columns(
         }
         if places.iter().any(|(_, taken)| *taken == column) {
             return Err(format!(
-                "line {line}: column {name:?} occurs twice. Rename one, or name all with --skip \
-                 {line} --columns"
+                "line {line}: column {name:?} occurs twice, ignoring case; rename one"
             ));
         }
         if known.is_none() {

@@ -47,14 +47,23 @@ impl NumberFormat {
             Number::Integer(_) => true,
             Number::Real(real) if real.is_infinite() => digits == "Inf",
             Number::Real(real) => {
-                let mantissa = digits.split(['e', 'E']).next().unwrap_or_default();
-                let significant =
-                    mantissa.trim_matches(['0', '.']).bytes().filter(u8::is_ascii_digit);
                 (digits.contains(['.', '-', '+']) || format!("{real:?}") == text)
-                    && significant.count() <= REAL_DIGITS_MAX
+                    && !exceeds_real(digits)
             }
         };
         (is_quantity && !is_code).then_some(number)
+    }
+
+    /// Whether `text` is a number, but not a [quantity](Self::parse_quantity).
+    pub(super) fn is_code(self, text: &str) -> bool {
+        text.contains(|c: char| c.is_ascii_digit())
+            && self.parse(text).is_some()
+            && self.parse_quantity(text).is_none()
+    }
+
+    /// Whether `text` is a number that neither an integer nor a real can hold.
+    pub(super) fn has_too_many_digits(self, text: &str) -> bool {
+        exceeds_real(text) && matches!(self.parse(text), Some(Number::Real(_)))
     }
 
     /// The options with which `text`, which is no number in this format, would be one.
@@ -67,13 +76,13 @@ impl NumberFormat {
             return None;
         }
         let formats = [
+            ('.', None, "neither --decimal-comma nor --thousands"),
             (',', None, "--decimal-comma"),
-            ('.', Some(','), "--thousands ,"),
-            (',', Some('.'), "--decimal-comma --thousands ."),
+            ('.', Some(','), "--thousands ','"),
+            (',', Some('.'), "--decimal-comma --thousands '.'"),
             ('.', Some(' '), "--thousands ' '"),
             (',', Some(' '), "--decimal-comma --thousands ' '"),
             ('.', Some('\''), "--thousands \"'\""),
-            ('.', None, "no option for numbers"),
         ];
         let fitting = formats.into_iter().filter(|&(decimal, thousands, _)| {
             let format = Self { decimal, thousands };
@@ -112,6 +121,12 @@ impl NumberFormat {
         }
         Some(fraction.map_or_else(|| plain.clone(), |digits| format!("{plain}.{digits}")).into())
     }
+}
+
+fn exceeds_real(number: &str) -> bool {
+    let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
+    let significant = mantissa.trim_matches(|c: char| !matches!(c, '1'..='9'));
+    significant.bytes().filter(u8::is_ascii_digit).count() > REAL_DIGITS_MAX
 }
 
 fn parse_plain(text: &str) -> Option<Number> {
@@ -162,8 +177,8 @@ mod tests {
     #[test]
     fn advice_names_each_reading_of_an_ambiguous_number() {
         assert_eq!(PLAIN.advice("12,50").unwrap(), "--decimal-comma");
-        assert_eq!(PLAIN.advice("1,234").unwrap(), "--decimal-comma or --thousands ,");
-        assert_eq!(PLAIN.advice("1.000").unwrap(), "--decimal-comma --thousands .");
+        assert_eq!(PLAIN.advice("1,234").unwrap(), "--decimal-comma or --thousands ','");
+        assert_eq!(PLAIN.advice("1.000").unwrap(), "--decimal-comma --thousands '.'");
         assert_eq!(PLAIN.advice("1,2,3"), None);
     }
 }

@@ -35,7 +35,7 @@ pub(crate) enum OnConflict {
     /// Keep the row that is in the table.
     #[value(alias = "ignore")]
     Skip,
-    /// Overwrite the columns that the file has.
+    /// Overwrite the columns that the file has, apart from the primary key.
     #[value(alias = "replace")]
     Update,
 }
@@ -83,9 +83,9 @@ pub(crate) struct ImportOptions {
     /// Character that groups the digits of numbers, as in 1,000,000
     #[arg(long, value_name = "CHAR")]
     pub(crate) thousands: Option<char>,
-    /// Text that stands for NULL, such as NA
+    /// Text that stands for NULL, such as NA; may be repeated
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
-    pub(crate) null: Option<String>,
+    pub(crate) null: Vec<String>,
     /// Quotation marks are ordinary characters
     #[arg(long)]
     pub(crate) no_quotes: bool,

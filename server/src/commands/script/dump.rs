@@ -14,6 +14,10 @@ pub(crate) const CREATE_SEQUENCES: [&str; 2] = [
     "DROP TABLE \"create sqlite_sequence\"",
 ];
 
+/// Keeps the highest counter of each table.
+pub(crate) const MERGE_SEQUENCES: &str = "DELETE FROM sqlite_sequence WHERE rowid IN (SELECT a.rowid \
+    FROM sqlite_sequence a JOIN sqlite_sequence b USING (name) WHERE (a.seq, a.rowid) < (b.seq, b.rowid))";
+
 /// The kind of a statement in a script.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum DumpStatement {
@@ -23,7 +27,9 @@ pub(crate) enum DumpStatement {
     VirtualTable,
     /// `PRAGMA writable_schema`, which surrounds such declarations.
     WritableSchema,
-    /// `DELETE FROM sqlite_sequence` in a dump. Run [`CREATE_SEQUENCES`] before it.
+    /// `DELETE FROM sqlite_sequence` in a dump, which is meant only for the dump's own tables. Run
+    /// [`CREATE_SEQUENCES`] before it, or in its place if the database has other tables. Then run
+    /// [`MERGE_SEQUENCES`] after each insert into that table.
     ClearSequences,
     /// Must not be run: it creates `sqlite_sequence`, or fills a statistics table that SQLite no
     /// longer uses, or comes from Quorate's internal tables in the dump of a backup.
@@ -37,12 +43,15 @@ pub(crate) struct DumpParser {
     /// How many statements of [`HEADER`] have been seen since the last transaction ended.
     header_seen: usize,
     is_whole: bool,
+    has_created_table: bool,
+    /// The script has removed rows, so it means to reset their counters.
+    has_deleted: bool,
 }
 
 impl DumpParser {
     /// A parser for a script that is loaded as a dump, whatever it starts with.
     pub(crate) fn whole() -> Self {
-        Self { header_seen: 0, is_whole: true }
+        Self { is_whole: true, ..Self::default() }
     }
 
     /// Whether the last statement is inside the transaction of a dump.
@@ -62,11 +71,7 @@ impl DumpParser {
                 _ => DumpStatement::Insert(insert),
             };
         }
-        let after = |words: &[&str]| {
-            let mut tokens = Tokens(sql);
-            let is_next = |word: &&str| tokens.next_significant().is_some_and(|next| next.is(word));
-            words.iter().all(is_next).then_some(tokens)
-        };
+        let after = |words: &[&str]| after(sql, words);
         if after(&["pragma", "writable_schema"])
             .is_some_and(|mut rest| rest.next_significant() == Some(Token::Other('=')))
         {
@@ -78,12 +83,14 @@ impl DumpParser {
         if ["commit", "end", "rollback"].iter().any(|word| after(&[word]).is_some()) {
             self.header_seen = 0;
         }
-        let created = after(&["create", "table", "if", "not", "exists"])
-            .or_else(|| after(&["create", "table"]))
-            .and_then(|mut rest| rest.next_name());
-        let clears_sequences = after(&["delete", "from"]).is_some_and(|mut rest| {
-            rest.next_name().is_some_and(|table| table.eq_ignore_ascii_case("sqlite_sequence"))
-        });
+        let created = created_table(sql);
+        self.has_created_table |= created.is_some();
+        let deleted =
+            after(&["delete", "from"]).map(|mut rest| (rest.next_name(), rest.next_significant()));
+        let clears_sequences = !self.has_deleted
+            && (self.has_created_table || self.header_seen == HEADER.len())
+            && matches!(&deleted, Some((Some(table), Some(Token::Semicolon))) if table == "sqlite_sequence");
+        self.has_deleted |= deleted.is_some() && !clears_sequences;
         match created {
             Some(table) if table == "sqlite_sequence" || is_skipped(&table) => {
                 DumpStatement::Skipped
@@ -92,6 +99,20 @@ impl DumpParser {
             _ => DumpStatement::Other,
         }
     }
+}
+
+/// The rest of `sql`, if it starts with `words`.
+fn after<'s>(sql: &'s str, words: &[&str]) -> Option<Tokens<'s>> {
+    let mut tokens = Tokens(sql);
+    let is_next = |word: &&str| tokens.next_significant().is_some_and(|next| next.is(word));
+    words.iter().all(is_next).then_some(tokens)
+}
+
+/// The name in a `CREATE TABLE` statement.
+pub(super) fn created_table(sql: &str) -> Option<String> {
+    after(sql, &["create", "table", "if", "not", "exists"])
+        .or_else(|| after(sql, &["create", "table"]))?
+        .next_name()
 }
 
 fn is_skipped(table: &str) -> bool {
@@ -119,6 +140,8 @@ mod tests {
             ("CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);", Skipped),
             ("DELETE FROM sqlite_sequence;", ClearSequences),
             ("DELETE FROM \"sqlite_sequence\";", ClearSequences),
+            ("DELETE FROM sqlite_sequence WHERE name = 't';", Other),
+            ("DELETE FROM sqlite_sequence;", Other),
             ("COMMIT;", Other),
             ("DELETE FROM sqlite_sequence;", Other),
         ] {

@@ -4,13 +4,15 @@ use std::time::{Duration, Instant};
 
 use quorate_core::sql::lexer::Tokens;
 
-use super::dump::{DumpParser, DumpStatement};
+use super::dump::{DumpParser, DumpStatement, created_table};
 use super::statement::first_word;
 use super::{ScriptCommand, ScriptReader};
 use crate::commands::input::{Input, Pass};
 
 /// The first statement of an export of Cloudflare D1.
 const D1_HEADER: &str = "PRAGMA defer_foreign_keys=TRUE;";
+/// The first statement of a dump by Python's `sqlite3` module, which expects foreign keys to be off.
+const PYTHON_HEADER: &str = "BEGIN TRANSACTION;";
 /// A pipe of `INSERT` statements that stays open for longer is taken for a program's stream of
 /// writes, which must not wait for its end.
 const PIPE_PATIENCE: Duration = Duration::from_secs(10);
@@ -18,9 +20,9 @@ const PIPE_PATIENCE: Duration = Duration::from_secs(10);
 /// The statements that a script consists of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScriptKind {
-    /// Inserts of constants, as from `.dump --data-only`.
+    /// Inserts of constants, after any definitions of tables.
     Rows,
-    /// Definitions and such inserts, in any order.
+    /// Definitions and such inserts, of which one may precede its parent table.
     Dump,
     /// Anything else, and any script that sets `foreign_keys` itself.
     Other,
@@ -29,10 +31,10 @@ pub(crate) enum ScriptKind {
 /// Reads `input` until its kind is known. A truncated or unreadable end does not count, so that the
 /// dump before it is refused as a whole.
 pub(crate) fn kind(input: &Input, pass: Pass) -> ScriptKind {
-    survey(input, pass).0
+    Survey::of(input, pass).kind
 }
 
-/// The kind of `input`, if the shell must load it in one transaction although it begins none.
+/// The kind of `input`, if it is a dump that the shell cannot run statement by statement.
 pub(crate) fn bare_dump(input: &Input) -> Option<ScriptKind> {
     let first = ScriptReader::new(input, Pass::Preview).ok()?.next_item().ok()??;
     let ScriptCommand::Sql(first) = first.command else { return None };
@@ -40,46 +42,75 @@ pub(crate) fn bare_dump(input: &Input) -> Option<ScriptKind> {
         return Some(kind(input, Pass::Preview)).filter(|kind| *kind != ScriptKind::Other);
     }
     // Dumps have no space before the parenthesis, unlike most people and programs.
-    if !(first.starts_with("INSERT INTO ") && first.contains(" VALUES(")) {
+    let is_data = first.starts_with("INSERT INTO ") && first.contains(" VALUES(");
+    if !is_data && first != PYTHON_HEADER {
         return None;
     }
-    let (kind, count) = survey(input, Pass::Impatient(Instant::now() + PIPE_PATIENCE));
-    (kind == ScriptKind::Rows && count > 1 && !input.has_paused()).then_some(kind)
+    let survey = Survey::of(input, Pass::Impatient(Instant::now() + PIPE_PATIENCE));
+    let is_dump = match survey.kind {
+        ScriptKind::Rows => survey.inserts == survey.statements && survey.inserts > 1,
+        ScriptKind::Dump => {
+            !is_data && survey.first_commit.is_none_or(|at| at == survey.statements)
+        }
+        ScriptKind::Other => false,
+    };
+    (is_dump && !input.has_paused()).then_some(survey.kind)
 }
 
-/// Also returns the number of statements.
-fn survey(input: &Input, pass: Pass) -> (ScriptKind, usize) {
-    let (mut kind, mut count, mut parser) = (ScriptKind::Rows, 0, DumpParser::whole());
-    let Ok(mut reader) = ScriptReader::new(input, pass) else { return (kind, count) };
-    let progress = input.progress("reading");
-    while let Ok(Some(item)) = reader.next_item() {
-        progress.set_position(input.position());
-        count += 1;
-        let (sql, is_complete) = match item.command {
-            ScriptCommand::Sql(sql) => (sql, true),
-            ScriptCommand::Unterminated(sql) => (sql, false),
-            ScriptCommand::Dot(_) => return (ScriptKind::Other, count),
-        };
-        match (parser.classify(&sql), first_word(&sql).as_str(), is_complete) {
-            (DumpStatement::Insert(_), _, true) => {}
-            (DumpStatement::Other, word, false)
-                if "INSERT".starts_with(word) || kind == ScriptKind::Dump => {}
-            (_, _, false) => return (ScriptKind::Other, count),
-            (_, "PRAGMA", _) if sets_foreign_keys(&sql).is_some() => {
-                return (ScriptKind::Other, count);
+struct Survey {
+    kind: ScriptKind,
+    statements: u64,
+    inserts: u64,
+    /// The number of that statement.
+    first_commit: Option<u64>,
+}
+
+impl Survey {
+    fn of(input: &Input, pass: Pass) -> Self {
+        let mut survey =
+            Self { kind: ScriptKind::Rows, statements: 0, inserts: 0, first_commit: None };
+        let Ok(mut reader) = ScriptReader::new(input, pass) else { return survey };
+        let (progress, mut parser) = (input.progress("reading"), DumpParser::whole());
+        while survey.kind != ScriptKind::Other
+            && let Ok(Some(item)) = reader.next_item()
+        {
+            progress.set_position(input.position());
+            match item.command {
+                ScriptCommand::Sql(sql) => survey.add(&parser.classify(&sql), &sql),
+                ScriptCommand::Unterminated(sql) => survey.add_last(&parser.classify(&sql), &sql),
+                ScriptCommand::Dot(_) => survey.kind = ScriptKind::Other,
             }
-            (
-                DumpStatement::Other,
-                "CREATE" | "PRAGMA" | "ANALYZE" | "BEGIN" | "COMMIT" | "END",
-                _,
-            ) => {
-                kind = ScriptKind::Dump;
+        }
+        survey
+    }
+
+    fn add(&mut self, statement: &DumpStatement, sql: &str) {
+        self.statements += 1;
+        match (statement, first_word(sql).as_str()) {
+            (DumpStatement::Insert(_), _) => self.inserts += 1,
+            (_, "CREATE") if self.inserts > 0 && created_table(sql).is_some() => {
+                self.kind = ScriptKind::Dump
             }
-            (DumpStatement::Other, ..) => return (ScriptKind::Other, count),
-            _ => kind = ScriptKind::Dump,
+            (_, "COMMIT" | "END") => _ = self.first_commit.get_or_insert(self.statements),
+            (_, "PRAGMA") if sets_foreign_keys(sql).is_some() => self.kind = ScriptKind::Other,
+            (_, "CREATE" | "PRAGMA" | "ANALYZE" | "BEGIN") => {}
+            (DumpStatement::Other, _) => self.kind = ScriptKind::Other,
+            _ => {}
         }
     }
-    (kind, count)
+
+    /// Adds a statement without a semicolon, which a truncation or a person may have left out.
+    fn add_last(&mut self, statement: &DumpStatement, sql: &str) {
+        let word = first_word(sql);
+        let is_cut = ["INSERT", "CREATE"].iter().any(|start| start.starts_with(&word));
+        match statement {
+            DumpStatement::Other if is_cut => {
+                self.statements += 1;
+                self.inserts += u64::from("INSERT".starts_with(&word));
+            }
+            _ => self.kind = ScriptKind::Other,
+        }
+    }
 }
 
 /// The new value, if `sql` is `PRAGMA foreign_keys = VALUE`.
@@ -104,8 +135,11 @@ mod tests {
         for (script, expected) in [
             (insert.repeat(2), Some(Rows)),
             (format!("{insert}INSERT INTO t VALUES('cut"), Some(Rows)),
-            (format!("{D1_HEADER}\nCREATE TABLE t(a);\n{insert}"), Some(Dump)),
-            (format!("{D1_HEADER}\nCREATE TABLE t(a);\nCREATE TA"), Some(Dump)),
+            (format!("{D1_HEADER}\nCREATE TABLE t(a);\n{insert}"), Some(Rows)),
+            (format!("{D1_HEADER}\n{insert}CREATE TABLE u(a);\n"), Some(Dump)),
+            (format!("{PYTHON_HEADER}\n{insert}CREATE TABLE u(a);\nCOMMIT;\n"), Some(Dump)),
+            (format!("{PYTHON_HEADER}\n{insert}COMMIT;\nCREATE TABLE u(a);\n"), None),
+            (format!("{D1_HEADER}\nCREATE TABLE t(a);\nCREATE TA"), Some(Rows)),
             (insert.to_owned(), None),
             (format!("{insert}INSERT INTO t VALUES(2)"), None),
             (format!("{insert}{insert}SELECT 1;"), None),

@@ -103,7 +103,7 @@ pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<Stri
         (".indexes", [] | [_]) => indexes(session, rest.first().copied())?,
         // Rails and Laravel pass these options of `sqlite3`.
         (".schema", [] | ["--nosys" | "--indent"]) => schema(session, None)?,
-        (".schema", [name]) => schema(session, Some(name))?,
+        (".schema", [name] | ["--nosys" | "--indent", name]) => schema(session, Some(name))?,
         (".use", [name]) => {
             let (database, shard) =
                 parse_database_name(name).map_err(|failure| failure.to_string())?;

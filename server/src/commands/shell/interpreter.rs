@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use quorate_core::sql::Statement;
 use quorate_core::sql::lexer::Tokens;
+use quorate_core::sql::{Statement, StatementKind};
 
 use super::dot;
 use super::errors::ShellError;
@@ -13,13 +13,15 @@ use super::settings::Settings;
 use super::write_queue::{Write, WriteQueue};
 use crate::commands::input::{Input, Pass};
 use crate::commands::row_format::{OutputMode, RowFormatter, plain, query_plan, row_count};
-use crate::commands::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement};
+use crate::commands::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement, MERGE_SEQUENCES};
+use crate::commands::script::literals::{LiteralInsert, quoted};
 use crate::commands::script::statement::first_word;
 use crate::commands::script::{ScriptCommand, ScriptReader, survey};
 use crate::hrana::StreamedRows;
 use crate::output::progress::Progress;
 use crate::output::terminal::printable;
 
+pub(super) const FAILED_DUMP: &str = "ROLLBACK marks a dump that failed";
 pub(super) const TRUNCATED_STATEMENT: &str =
     "the input ends inside a statement, so it may be truncated";
 /// Maximum nesting of `.read`.
@@ -43,6 +45,8 @@ pub(super) struct Interpreter<'s> {
     /// A dump declares a virtual table before its shadow tables, but the owner accepts the
     /// declaration only after them. Holds the postponed statements and their lines.
     declarations: Vec<(usize, String)>,
+    /// Those of SQLite's own tables that are known to exist.
+    system_tables: Vec<String>,
     progress: Progress,
 }
 
@@ -57,6 +61,7 @@ impl<'s> Interpreter<'s> {
             parser: DumpParser::default(),
             queue: WriteQueue::default(),
             declarations: Vec::new(),
+            system_tables: Vec::new(),
             progress: Progress::new("", None),
         }
     }
@@ -153,6 +158,11 @@ impl<'s> Interpreter<'s> {
         self.progress.set_position(input.position());
     }
 
+    /// Takes note of a statement of the script that is not run.
+    pub(super) fn skip(&mut self, sql: &str) {
+        self.parser.classify(sql);
+    }
+
     /// Runs the queued writes.
     pub(super) fn flush(&mut self) -> Result<(), ShellError> {
         self.queue.flush(self.session)
@@ -196,7 +206,11 @@ impl<'s> Interpreter<'s> {
         }
         let Settings { bail, changes, timer, .. } = *self.settings;
         let is_quiet = self.depth > 0 && self.session.is_writing() && !timer && !changes;
+        let was_in_dump = self.depth > 0 && self.parser.in_dump();
         let statement = match self.parser.classify(sql) {
+            DumpStatement::Insert(insert) if was_in_dump && insert.table.starts_with("sqlite_") => {
+                return self.fill_system_table(&insert);
+            }
             DumpStatement::Insert(insert) if is_quiet && self.parser.in_dump() => {
                 return self.queue.push(self.session, self.line, Write::Mergeable(insert));
             }
@@ -209,8 +223,7 @@ impl<'s> Interpreter<'s> {
             }
             DumpStatement::ClearSequences => {
                 self.flush()?;
-                CREATE_SEQUENCES.iter().try_for_each(|sql| self.session.run(sql).map(|_| ()))?;
-                Statement::new(sql)
+                return CREATE_SEQUENCES.iter().try_for_each(|sql| self.session.run(sql).map(drop));
             }
             _ => Statement::new(sql),
         };
@@ -226,6 +239,9 @@ impl<'s> Interpreter<'s> {
         self.flush()?;
         let controls_transaction = TRANSACTION_KEYWORDS.contains(&keyword.as_str());
         match keyword.as_str() {
+            "ROLLBACK" if was_in_dump && statement.kind() == StatementKind::Rollback => {
+                return Err(FAILED_DUMP.to_owned().into());
+            }
             "ROLLBACK" => self.declarations.clear(),
             _ if controls_transaction => self.declare_virtual_tables()?,
             _ => {}
@@ -254,6 +270,26 @@ impl<'s> Interpreter<'s> {
             self.show(&format!("took {:.1} ms\n", elapsed.as_secs_f64() * 1_000.0))?;
         }
         Ok(())
+    }
+
+    /// Runs a dump's insert of a counter or of statistics. A dump of only the data does not create
+    /// their tables, and loses nothing without them.
+    fn fill_system_table(&mut self, insert: &LiteralInsert) -> Result<(), ShellError> {
+        if !self.system_tables.contains(&insert.table) {
+            self.flush()?;
+            let exists =
+                format!("SELECT 1 FROM sqlite_schema WHERE name = {}", quoted(&insert.table, '\''));
+            if self.session.run(&exists)?.rows.is_empty() {
+                return Ok(());
+            }
+            self.system_tables.push(insert.table.clone());
+        }
+        let merge = (insert.table == "sqlite_sequence").then(|| Statement::new(MERGE_SEQUENCES));
+        let mut statements = [insert.to_statement()].into_iter().chain(merge);
+        statements.try_for_each(|it| match self.session.is_writing() {
+            true => self.queue.push(self.session, self.line, Write::Single(it)),
+            false => self.session.start(it).map(drop),
+        })
     }
 
     fn show_rows(&mut self, result: &mut StreamedRows, is_explain: bool) -> Result<(), ShellError> {

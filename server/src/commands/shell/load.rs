@@ -3,11 +3,10 @@
 use quorate_core::sql::StatementKind;
 
 use super::errors::ShellError;
-use super::interpreter::{Interpreter, TRUNCATED_STATEMENT, without_commit};
+use super::interpreter::{FAILED_DUMP, Interpreter, TRUNCATED_STATEMENT, without_commit};
 use super::session::Session;
 use super::settings::Settings;
 use crate::commands::input::{Input, Pass};
-use crate::commands::row_format::text_of;
 use crate::commands::script::statement::first_word;
 use crate::commands::script::survey::{ScriptKind, sets_foreign_keys};
 use crate::commands::script::{ScriptCommand, ScriptReader};
@@ -43,6 +42,7 @@ pub(crate) fn load_script(
         if enforces && kind == ScriptKind::Rows {
             session.run("PRAGMA defer_foreign_keys = ON")?;
         }
+        let orphans_before = if checks_afterwards { session.orphans()?.0 } else { 0 };
         let mut script = Interpreter::for_dump(session, settings, input);
         let mut items =
             pending.into_iter().chain(std::iter::from_fn(|| reader.next_item().transpose()));
@@ -54,8 +54,11 @@ pub(crate) fn load_script(
             (count, line) = (count + 1, item.line);
             script.begin_item(line, input);
             let result = match state.admit(item.command) {
-                Ok(Some(sql)) => script.statement(&sql),
-                Ok(None) => Ok(()),
+                Ok((sql, true)) => script.statement(&sql),
+                Ok((sql, false)) => {
+                    script.skip(&sql);
+                    Ok(())
+                }
                 Err(problem) => script.flush().and(Err(problem.into())),
             };
             result.map_err(|error| error.on_line(line))?;
@@ -66,7 +69,13 @@ pub(crate) fn load_script(
         }
         script.declare_virtual_tables()?;
         drop(script);
-        if checks_afterwards { check_foreign_keys(session).map(|()| count) } else { Ok(count) }
+        match checks_afterwards.then(|| session.orphans()).transpose()? {
+            Some((orphans, problem)) if orphans > orphans_before => Err(format!(
+                "{problem}. To load it nevertheless, begin the script with PRAGMA foreign_keys=OFF"
+            )
+            .into()),
+            _ => Ok(count),
+        }
     });
     let restored = session.set_foreign_keys(was_enforcing);
     result.and_then(|count| restored.map(|()| count))
@@ -80,8 +89,8 @@ struct ScriptState {
 }
 
 impl ScriptState {
-    /// Returns the statement to run for `command`, if any.
-    fn admit(&mut self, command: ScriptCommand) -> Result<Option<String>, String> {
+    /// Returns the statement of `command`, and whether to run it.
+    fn admit(&mut self, command: ScriptCommand) -> Result<(String, bool), String> {
         let sql = match command {
             ScriptCommand::Sql(sql) => sql,
             ScriptCommand::Unterminated(_) => return Err(TRUNCATED_STATEMENT.to_owned()),
@@ -94,7 +103,7 @@ impl ScriptState {
             ("BEGIN", _) => self.is_open = true,
             ("COMMIT" | "END", _) => self.is_open = false,
             ("ROLLBACK", _) if StatementKind::of(&sql) == StatementKind::Rollback => {
-                return Err("ROLLBACK marks a dump that failed".to_owned());
+                return Err(FAILED_DUMP.to_owned());
             }
             (_, Some(_)) if self.is_open => {}
             (_, Some(on)) => self.wants_enforcing = on,
@@ -103,21 +112,8 @@ impl ScriptState {
                             cannot do; run it with `quorate shell`"
                     .to_owned());
             }
-            _ => return Ok(Some(sql)),
+            _ => return Ok((sql, true)),
         }
-        Ok(None)
+        Ok((sql, false))
     }
-}
-
-fn check_foreign_keys(session: &mut Session) -> Result<(), ShellError> {
-    let orphans =
-        session.run("SELECT \"table\", parent FROM pragma_foreign_key_check LIMIT 1")?.rows;
-    let Some(orphan) = orphans.first() else { return Ok(()) };
-    Err(format!(
-        "FOREIGN KEY constraint failed: a row of table {} has no parent in table {}. To load it \
-         nevertheless, begin the script with PRAGMA foreign_keys=OFF",
-        text_of(orphan, 0),
-        text_of(orphan, 1)
-    )
-    .into())
 }

@@ -16,6 +16,7 @@ use super::connect::{self, ShellConnection};
 use super::errors::ShellError;
 use super::server_tracker::ServerTracker;
 use crate::cli::Target;
+use crate::commands::row_format::text_of;
 use crate::commands::script::statement::first_word;
 use crate::commands::signals;
 use crate::exit::Failure;
@@ -42,6 +43,8 @@ pub(crate) struct Session {
     shard: Option<String>,
     /// If set, Ctrl-C interrupts the running statement instead of exiting.
     interrupts: Option<Signal>,
+    /// Whether to catch Ctrl-C from the commit of an import on, whose outcome is then unknown.
+    pub(crate) explains_interrupted_commit: bool,
     tracker: ServerTracker,
 }
 
@@ -70,6 +73,7 @@ impl Session {
             database: None,
             shard: None,
             interrupts: None,
+            explains_interrupted_commit: false,
             tracker,
         };
         match database {
@@ -208,6 +212,20 @@ impl Session {
         Ok(())
     }
 
+    /// The number of rows that violate a foreign key, and a message about one of them.
+    pub(super) fn orphans(&mut self) -> Result<(i64, String), ShellError> {
+        let sql = "SELECT count(*), \"table\", parent FROM pragma_foreign_key_check";
+        let row = self.run(sql)?.rows.concat();
+        let (child, parent) = (text_of(&row, 1), text_of(&row, 2));
+        let count = if let Some(Value::Integer(count)) = row.first() { *count } else { 0 };
+        Ok((
+            count,
+            format!(
+                "FOREIGN KEY constraint failed: a row of table {child} has no parent in table {parent}"
+            ),
+        ))
+    }
+
     /// Runs an import so that it changes everything or nothing, also inside a transaction.
     pub(crate) fn atomically<T>(
         &mut self,
@@ -224,12 +242,27 @@ impl Session {
         }
         // Unlike `BEGIN IMMEDIATE`, this takes the lock whatever the database's settings are.
         self.run("BEGIN EXCLUSIVE")?;
-        let result = work(self).map_err(unchanged).and_then(|value| match self.run("COMMIT") {
-            Err(error) if error.is_refusal() => Err(unchanged(error)),
-            result => result.map(|_| value),
-        });
+        let result =
+            work(self).map_err(unchanged).and_then(|value| self.commit_import().map(|()| value));
         self.roll_back();
         result
+    }
+
+    fn commit_import(&mut self) -> Result<(), ShellError> {
+        if self.explains_interrupted_commit {
+            self.catch_interrupts().map_err(|failure| failure.to_string())?;
+        }
+        let Err(mut error) = self.run("COMMIT") else { return Ok(()) };
+        if !error.is_refusal() {
+            return Err(error);
+        }
+        // SQLite does not say which deferred key has failed.
+        if error.message.starts_with("FOREIGN KEY")
+            && let Ok((1.., problem)) = self.orphans()
+        {
+            error.message = problem;
+        }
+        Err(error.ended("Nothing was imported"))
     }
 
     /// Runs `work` on one state of the database: that of the open transaction, if there is one.
@@ -263,10 +296,11 @@ impl Session {
         let Some(stream) = &mut self.stream else {
             return Err(no_database_message(&self.client.layout()).into());
         };
+        let announcer = (!self.explains_interrupted_commit).then_some(&self.client);
         let result = self.runtime.block_on(async {
             tokio::select! {
                 biased;
-                () = wait_for_interrupt(self.interrupts.as_mut(), &self.client) => None,
+                () = wait_for_interrupt(self.interrupts.as_mut(), announcer) => None,
                 result = work(stream) => Some(result),
             }
         });
@@ -294,9 +328,10 @@ impl Session {
     }
 }
 
-/// Completes on Ctrl-C, if that is caught. Prints a notice if the wait is long.
-async fn wait_for_interrupt(interrupts: Option<&mut Signal>, client: &Client) {
+/// Completes on Ctrl-C, if that is caught. With a `client`, prints a notice if the wait is long.
+async fn wait_for_interrupt(interrupts: Option<&mut Signal>, client: Option<&Client>) {
     let Some(interrupts) = interrupts else { return std::future::pending().await };
+    let Some(client) = client else { return interrupts.recv().await.unwrap_or_default() };
     if tokio::time::timeout(WAIT_NOTICE_DELAY, interrupts.recv()).await.is_ok() {
         return;
     }
