@@ -127,6 +127,17 @@ impl Client {
         self.get_with_timeout(path, RESPONSE_TIMEOUT)
     }
 
+    /// Fails unless the port answers as a node does. Sends no credentials.
+    fn check_is_node(&self) -> Result<(), Failure> {
+        let request = self.agent.get(format!("{}/layout", self.url));
+        let request = request.config().timeout_global(Some(RESPONSE_TIMEOUT)).build();
+        let mut response = request.call().map_err(|error| self.transport_failure(&error))?;
+        let mut challenges = response.headers().get_all("www-authenticate").iter();
+        let is_node = challenges.any(|it| it == "Bearer realm=\"quorate\"")
+            || response.body_mut().read_json::<native::Layout>().is_ok();
+        is_node.then_some(()).ok_or_else(|| Failure::refused("belongs to another program"))
+    }
+
     /// Probes `/readyz`.
     ///
     /// # Errors

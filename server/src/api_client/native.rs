@@ -66,7 +66,7 @@ impl NativeTarget {
     }
 }
 
-/// What to look for if an HTTP URL has reached a cluster at an address that the cluster does not list.
+/// The ports to try if an HTTP URL has reached a cluster at an address that the cluster does not list.
 struct Forwarding {
     cluster: Option<String>,
     candidates: Vec<Candidate>,
@@ -79,8 +79,13 @@ impl Forwarding {
         let candidates = [other_port::resolve(&listed.servers), self.candidates].concat();
         let found = Port::Client.find(&candidates, listed.tls || listed.allows_plaintext, |it| {
             let (servers, timeout) = (vec![server(it)], IDENTIFY_TIMEOUT);
-            Ok(cluster_id(&view_of(Options { servers, timeout, ..listed.clone() })?)
-                == self.cluster)
+            let options = Options { servers, timeout, ..listed.clone() };
+            // The token is sent only to a port that has answered in Quorate's protocol.
+            let view = match view_of(Options { token: None, ..options.clone() }) {
+                Err(Failure::PermissionDenied(_)) => view_of(options),
+                anonymous => anonymous,
+            };
+            Ok(cluster_id(&view?) == self.cluster)
         });
         let found = server(found?);
         Ok(if listed.servers.contains(&found) { listed.servers.clone() } else { vec![found] })
@@ -89,7 +94,7 @@ impl Forwarding {
 
 /// The parts of `/layout` that lead to the ports.
 #[derive(Deserialize)]
-struct Layout {
+pub(super) struct Layout {
     cluster: Option<String>,
     servers: Vec<Server>,
 }
@@ -158,8 +163,12 @@ pub(super) fn http_target(target: &Target) -> Result<Target, Failure> {
     let candidates = Vec::from_iter(listed.chain(forwarded));
     // The HTTP client refuses to send a token to another host, with better advice for a direct URL.
     let found = Port::Http.find(&candidates, is_direct || tls || allows_plaintext, |it| {
-        Ok(is_direct
-            || Client::find(&target_at(it))?.get::<Layout>("/layout")?.cluster == cluster_id(&view))
+        if is_direct {
+            return Ok(true);
+        }
+        let client = Client::find(&target_at(it))?;
+        client.check_is_node()?;
+        Ok(client.get::<Layout>("/layout")?.cluster == cluster_id(&view))
     });
     found.map(target_at)
 }

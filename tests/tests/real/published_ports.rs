@@ -1,5 +1,6 @@
 //! Commands that reach a node only through forwarded ports, as Docker publishes them.
 
+use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::Scope;
@@ -87,6 +88,39 @@ fn shifted_ports_are_found_if_the_listed_addresses_drop_packets() {
     with_published_ports(&nowhere, &[(12480, 2480), (12424, 2424)], |lab, _, token| {
         insert(lab, "shell", "http://localhost:12480", token, "true").assert(0, &["inserted"]);
         insert(lab, "sql", "quorate://localhost:12424", token, "true").assert(0, &["inserted"]);
+    });
+}
+
+#[test]
+fn another_program_on_the_guessed_port_gets_no_token() {
+    with_published_ports(&[], &[(2480, 2480), (7424, 2424)], |lab, _, token| {
+        for (command, url, guessed) in
+            [("shell", "http://127.0.0.1:2480", 2424), ("sql", "quorate://127.0.0.1:7424", 7480)]
+        {
+            let listener = lab
+                .inside(LAPTOP, || TcpListener::bind(("127.0.0.1", guessed)))
+                .expect("a free port");
+            listener.set_nonblocking(true).expect("a non-blocking socket");
+            let mut received = Vec::new();
+            std::thread::scope(|scope| {
+                let command = scope.spawn(|| insert(lab, command, url, token, "false"));
+                while !command.is_finished() {
+                    let Ok((mut stream, _)) = listener.accept() else {
+                        std::thread::sleep(Duration::from_millis(10));
+                        continue;
+                    };
+                    let _ = stream.set_read_timeout(Some(Duration::from_secs(10)));
+                    let mut request = [0; 4096];
+                    let length = stream.read(&mut request).unwrap_or(0);
+                    received.extend(&request[..length]);
+                    let _ =
+                        stream.write_all(b"HTTP/1.1 401 Unauthorized\r\ncontent-length: 0\r\n\r\n");
+                }
+                command.join().expect("the command has run").assert(3, &[&format!(":{guessed}: ")]);
+            });
+            let received = String::from_utf8_lossy(&received);
+            assert!(!received.is_empty() && !received.contains(token), "{command}: {received}");
+        }
     });
 }
 
