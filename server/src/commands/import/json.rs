@@ -65,9 +65,16 @@ impl JsonRecords {
     /// Reads at least as much as is pending, so that a long object is parsed only a few times.
     fn read_more(&mut self) -> Result<bool, String> {
         self.buffer.drain(..std::mem::take(&mut self.at));
-        let wanted = READ_BYTES.max(self.buffer.len()) as u64;
-        let read = (&mut self.input).take(wanted).read_to_end(&mut self.buffer);
-        Ok(read.map_err(|error| format!("line {}: {error}", self.line))? > 0)
+        let (pending, mut wanted) = (self.buffer.len(), READ_BYTES.max(self.buffer.len()) as u64);
+        loop {
+            let read = (&mut self.input).take(wanted).read_to_end(&mut self.buffer);
+            let read = read.map_err(|error| format!("line {}: {error}", self.line))?;
+            // serde_json takes a number that ends with one of these for invalid, not for incomplete.
+            if read == 0 || !self.buffer.last().is_some_and(|last| b"+-.eE".contains(last)) {
+                return Ok(self.buffer.len() > pending);
+            }
+            wanted = 64;
+        }
     }
 
     fn peek(&mut self) -> Result<Option<u8>, String> {

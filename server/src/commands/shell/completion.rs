@@ -131,7 +131,7 @@ mod tests {
     fn completes_dot_commands_and_their_arguments() {
         assert_eq!(suggest(".da"), [".databases"]);
         assert_eq!(suggest(".use demo/"), ["demo/usa"]);
-        assert_eq!(suggest(".mode "), ["table", "json", "csv", "raw-csv", "list"]);
+        assert_eq!(suggest(".mode j"), ["json", "jsonl"]);
         assert_eq!(suggest(".schema p"), ["person"]);
         assert!(suggest(".quit x").is_empty());
     }
