@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds and tests a release in target/artifacts. Requires root and micromamba on Debian 12, x86-64.
+# Builds and tests a release in target/artifacts. Requires root, rustup and micromamba on Debian 12, x86-64.
 #
 # Usage: packaging/release.sh [STEP...]
 #
@@ -44,9 +44,7 @@ step_tools() {
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
         podman runc netavark aardvark-dns catatonit iptables ca-certificates tzdata curl python3-yaml
     # The format of a raw profile changes with the version of LLVM.
-    rm -rf "$tools/llvm"
-    micromamba create --quiet --yes --prefix "$tools/llvm" --channel conda-forge \
-        "llvm-tools=$(rustc -vV | sed -n 's/^LLVM version: //p')"
+    rustup component add llvm-tools
 }
 
 step_lint() {
@@ -87,7 +85,8 @@ step_train() {
     QUORATE_BIN=$stages/instrumented/quorate "${QUORATE_BENCH:-$target/release/bench}" train
     # A function that the workload never calls should be optimized as usual, and not for size. That
     # is the purpose of --sparse, and of -fprofile-partial-training below.
-    "$tools/llvm/bin/llvm-profdata" merge --sparse -o "$profiles/merged.profdata" "$profiles"/*.profraw
+    "$(rustc --print target-libdir)/../bin/llvm-profdata" merge --sparse \
+        -o "$profiles/merged.profdata" "$profiles"/*.profraw
 }
 
 step_build() {
@@ -114,13 +113,13 @@ install_build() {
     install -Dm 644 -t "$1/share/doc/quorate" LICENSE-{APACHE,MIT}
 }
 
-# The standard library for ARM64 is Debian's, and only Debian's compiler can use it.
 step_build-arm64() {
+    rustup target add aarch64-unknown-linux-gnu
     dpkg --add-architecture arm64
     apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends rustc-web \
-        libstd-rust-web-dev:arm64 gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user libsqlite3-0:arm64
-    RUSTC=/usr/bin/rustc CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+        gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user libsqlite3-0:arm64
+    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
         QUORATE_STAGE=arm64 RUSTC_WORKSPACE_WRAPPER=$PWD/packaging/rustc-wrapper.sh \
         cargo build --locked --profile dist "${shipped[@]}" --target aarch64-unknown-linux-gnu \
         --target-dir "$target/arm64"
@@ -157,7 +156,7 @@ step_package() {
     install_build "$prefix" "$stages/guided" x86_64
     [ "$("$prefix/bin/quorate" --version | awk 'NR == 1 { print $2 }')" = "$version" ] ||
         fail "the binary is not version $version; build it again"
-    RUSTC=/usr/bin/rustc package_build "$arm64_prefix" aarch64 arm64
+    package_build "$arm64_prefix" aarch64 arm64
     package_build "$prefix" x86_64 amd64
     helm package packaging/helm/quorate --destination "$artifacts"
     (cd "$artifacts" && sha256sum quorate* | tee SHA256SUMS)

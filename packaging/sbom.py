@@ -8,7 +8,6 @@ SQLite and glibc.
 """
 
 import json
-import os
 import re
 import subprocess
 import sys
@@ -51,7 +50,7 @@ def main(sbom, notices, *selection):
             if path.is_file() and re.match("licen[sc]e|copyright|notice", path.name.lower()):
                 texts[path.read_text(errors="replace")].append(crate["name"])
 
-    rust = run(os.environ.get("RUSTC", "rustc"), "--version").split()[1]
+    rust = run("rustc", "--version").split()[1]
     components.append(component("generic", "rust-std", rust, "MIT OR Apache-2.0"))
     linked = "libc6-dev-arm64-cross" if "aarch64-unknown-linux-gnu" in selection else "libc6-dev:amd64"
     glibc = run("dpkg-query", "--show", "--showformat=${Version}", linked)
