@@ -175,12 +175,9 @@ fn queries_never_read_a_previous_generation() {
 #[test]
 fn false_corruption_report_fails_only_the_statement() {
     let mut fixture = Fixture::new();
-    let created = fixture.run(&[
-        "CREATE VIRTUAL TABLE f USING fts5(x, y UNINDEXED, content='', contentless_unindexed=1)",
-        "CREATE TABLE t(a)",
-        "ALTER TABLE f RENAME TO g",
-    ]);
+    let created = fixture.run(&["CREATE VIRTUAL TABLE g USING fts5(x, y)", "CREATE TABLE t(a)"]);
     assert!(created.iter().all(Result::is_ok), "{created:?}");
+    crate::sqlite::open_sealing(&fixture.path()).execute_batch("DROP TABLE g_idx").unwrap();
     let write = "INSERT INTO g(rowid, x) VALUES(3, 'one')";
     let outcomes = fixture.run(&["INSERT INTO t VALUES(1)", write, "INSERT INTO t VALUES(2)"]);
     assert!(outcomes[0].is_ok() && outcomes[2].is_ok(), "{outcomes:?}");
