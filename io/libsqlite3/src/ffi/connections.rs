@@ -26,6 +26,8 @@ use crate::text::Text;
 const PLAIN_VFS: [&[u8]; 3] = [b"unix", b"unix-dotfile", b"unix-none"];
 /// The option of `sqlite3_db_config` that renames the main database.
 const MAIN_NAME_OPTION: c_int = 1000;
+/// The option of `sqlite3_db_config` that takes a buffer and two sizes.
+const LOOKASIDE_OPTION: c_int = 1001;
 /// The first option of `sqlite3_db_config` that takes a flag and a pointer to its new value.
 const FIRST_FLAG_OPTION: c_int = 1002;
 
@@ -196,35 +198,43 @@ replace! {
     }
 }
 
-/// This function is variadic, which stable Rust cannot define. Its options take at most three integers
-/// or pointers, which Linux passes like fixed arguments.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn sqlite3_db_config(
-    db: DbPtr,
-    option: c_int,
-    first: isize,
-    second: *mut c_int,
-    third: isize,
-) -> c_int {
+unsafe extern "C" fn sqlite3_db_config(db: DbPtr, option: c_int, mut arguments: ...) -> c_int {
     type Original = unsafe extern "C" fn(DbPtr, c_int, ...) -> c_int;
     static ADDRESS: AtomicPtr<std::ffi::c_void> = AtomicPtr::new(std::ptr::null_mut());
-    let wanted = Some(truncate(first as i64)).filter(|flag| *flag >= 0).map(|flag| flag > 0);
-    let configure = |it: &mut Handles| {
-        it.remote.configure(option, wanted).map_err(|error| it.db.report(Err(error)))
-    };
-    // SAFETY: see the documentation of the parent module.
+    // SAFETY: see the documentation of the parent module. SQLite documents each option's arguments.
     unsafe {
-        match (option >= FIRST_FLAG_OPTION).then(|| with_db(db, configure)).flatten() {
-            Some(Ok(value)) => {
-                second.as_mut().into_iter().for_each(|out| *out = value.into());
-                code::OK
+        let original =
+            std::mem::transmute::<Opaque, Original>(resolve(&ADDRESS, "sqlite3_db_config\0"));
+        match option {
+            MAIN_NAME_OPTION if is_remote(db) => code::ERROR,
+            MAIN_NAME_OPTION => original(db, option, arguments.next_arg::<*const c_char>()),
+            LOOKASIDE_OPTION => {
+                let buffer: Opaque = arguments.next_arg();
+                original(
+                    db,
+                    option,
+                    buffer,
+                    arguments.next_arg::<c_int>(),
+                    arguments.next_arg::<c_int>(),
+                )
             }
-            Some(Err(code)) => code,
-            None if option == MAIN_NAME_OPTION && is_remote(db) => code::ERROR,
-            None => {
-                let address = resolve(&ADDRESS, "sqlite3_db_config\0");
-                std::mem::transmute::<Opaque, Original>(address)(db, option, first, second, third)
+            FIRST_FLAG_OPTION.. => {
+                let (flag, out): (c_int, *mut c_int) = (arguments.next_arg(), arguments.next_arg());
+                let configure = |it: &mut Handles| {
+                    let wanted = (flag >= 0).then_some(flag > 0);
+                    it.remote.configure(option, wanted).map_err(|error| it.db.report(Err(error)))
+                };
+                match with_db(db, configure) {
+                    Some(Ok(value)) => {
+                        out.as_mut().into_iter().for_each(|out| *out = value.into());
+                        code::OK
+                    }
+                    Some(Err(code)) => code,
+                    None => original(db, option, flag, out),
+                }
             }
+            _ => original(db, option),
         }
     }
 }

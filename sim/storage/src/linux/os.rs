@@ -8,7 +8,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::ffi::{CStr, OsStr, c_char, c_int, c_long, c_uint, c_void};
+use std::ffi::{CStr, OsStr, VaList, c_char, c_int, c_long, c_uint, c_void};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -181,28 +181,13 @@ fn change_entries<const N: usize>(
     narrow(result)
 }
 
-/// Defines C functions, each under one or more names. Their callers keep the contracts of the
-/// originals, which makes every pointer valid, so each body is one unsafe block. The mode of `open` is
-/// a variadic argument, which 64-bit Linux passes like any other.
-macro_rules! replace {
-    ($(fn $($name:ident)|+: $parameters:tt -> $result:ty $body:block)*) => {
-        $($(
-            #[unsafe(no_mangle)]
-            #[allow(unused_unsafe, reason = "some of them use no pointer")]
-            unsafe extern "C" fn $name $parameters -> $result {
-                // SAFETY: see above.
-                unsafe { $body }
-            }
-        )+)*
-    };
-}
-
-replace! {
-    fn open | open64: (path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        openat(AT_FDCWD, path, flags, mode)
-    }
-
-    fn openat | openat64: (dir: c_int, name: *const c_char, flags: c_int, mode: mode_t) -> c_int {
+/// # Safety
+/// The arguments must be valid for `openat`.
+unsafe fn open_in(dir: c_int, name: *const c_char, flags: c_int, mut rest: VaList<'_>) -> c_int {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let has_mode = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+        let mode: mode_t = if has_mode { rest.next_arg() } else { 0 };
         let path = to_path(name);
         // SQLite seeds its generator from here.
         let is_seed = NOW.get().is_some() && path == Path::new("/dev/urandom");
@@ -225,6 +210,31 @@ replace! {
             with_disk(|disk| disk.on_close(fd));
         }
         fd
+    }
+}
+
+/// Defines C functions, each under one or more names. Their callers keep the contracts of the
+/// originals, which makes every pointer valid, so each body is one unsafe block.
+macro_rules! replace {
+    ($(fn $($name:ident)|+: $parameters:tt -> $result:ty $body:block)*) => {
+        $($(
+            #[unsafe(no_mangle)]
+            #[allow(unused_unsafe, reason = "some of them use no pointer")]
+            unsafe extern "C" fn $name $parameters -> $result {
+                // SAFETY: see above.
+                unsafe { $body }
+            }
+        )+)*
+    };
+}
+
+replace! {
+    fn open | open64: (path: *const c_char, flags: c_int, rest: ...) -> c_int {
+        open_in(AT_FDCWD, path, flags, rest)
+    }
+
+    fn openat | openat64: (dir: c_int, name: *const c_char, flags: c_int, rest: ...) -> c_int {
+        open_in(dir, name, flags, rest)
     }
 
     fn close: (fd: c_int) -> c_int {
