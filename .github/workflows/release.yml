@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Podman's storage cannot be on the container's own overlay.
       options: --privileged --init --volume /var/lib/containers --volume /var/tmp
     steps:
@@ -29,7 +29,7 @@ jobs:
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       # The kubelet's test needs version 1 of the control groups, which these runners lack.
       - run: packaging/release.sh

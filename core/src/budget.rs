@@ -137,7 +137,7 @@ impl Reservation {
             return Ok(());
         }
         let grow = |used: usize| (used - self.bytes < *share).then(|| used - self.bytes + bytes);
-        if used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_err() {
+        if used.try_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_err() {
             refusals.fetch_add(1, Ordering::Relaxed);
             return Err(Overloaded);
         }

@@ -190,6 +190,16 @@ const PATCHES: &[(&str, &str)] = &[
            break;
          }",
     ),
+    // A value that is too big fails only its statement, which the engine's savepoint then undoes. SQLite
+    // would roll back the whole transaction if the statement had no journal of its own.
+    // Test: `value_that_is_too_big_leaves_its_transaction_open`.
+    ("if( isSpecialError ){", "if( mrc==SQLITE_TOOBIG ){ isSpecialError = 0; p->errorAction = OE_Abort; }"),
+    // Read-only connections load triggers too, because they compile writes in order to describe them. The
+    // other two changes remove the assertions that they do not.
+    // Test: `readers_know_the_triggers`.
+    ("sqlite3BtreeIsReadonly(db->aDb[iDb].pBt)?\"WHERE type<>'trigger'\"", "0 && "),
+    ("|| sqlite3_stricmp(argv[0],\"trigger\")!=0", "|| 1 "),
+    ("|| sqliteHashCount(&pDb->pSchema->trigHash)==0", "|| 1 "),
     // In a full cache, a scan reuses the page that it has just left instead of the oldest one. That is
     // still in the processor's cache, and the other pages stay. Measured by `bench vectors`.
     ("unsigned int nRecyclable;", "unsigned int iLastMiss, nScanned; "),
@@ -387,6 +397,7 @@ const PATCHES: &[(&str, &str)] = &[
         "if( pPk==pIdx ) continue;",
         "if( onlyStructure && (pIdx->bHasExpr || pIdx->pPartIdxWhere) ) continue; ",
     ),
+    ("if( !isQuick && nPartIdx>0 ){", "if( onlyStructure ) nPartIdx = 0; "),
     ("if( pTab->nCol<=0 ){\n          const char *zMod", "if( onlyStructure ) continue; "),
     // Private connections: see `workspace.rs` in `quorate-io`. Their write transactions take no lock
     // and leave the WAL and its index alone, so there is nothing to undo there. Anything that would
@@ -633,15 +644,21 @@ fn redirect_limits(source: &mut String) {
         let found: Vec<usize> = source.match_indices(&access).map(|(at, _)| at).collect();
         assert!(!found.is_empty(), "this SQLite does not check the limit {limit}");
         for at in found.into_iter().rev() {
-            let mut before = source[..at].trim_end_matches(char::is_alphabetic);
-            while let Some(owner) = before.strip_suffix("->") {
-                before = owner.trim_end_matches(char::is_alphabetic);
-            }
-            let start = before.len();
+            let start = without_operand(&source[..at]).len();
             let call = format!("quorateLimit({}, SQLITE_LIMIT_{limit})", &source[start..at]);
             source.replace_range(start..at + access.len(), &call);
         }
     }
+}
+
+/// Removes the chain of fields at the end of `code`. The chain may start with a call, as in `f(p->a)->b`.
+fn without_operand(code: &str) -> &str {
+    let code = match code.strip_suffix(')').and_then(|call| call.rsplit_once('(')) {
+        Some((function, _arguments)) => function,
+        None => code,
+    };
+    let before = code.trim_end_matches(|c: char| c.is_alphanumeric() || c == '_');
+    before.strip_suffix("->").map_or(before, without_operand)
 }
 
 fn main() -> std::io::Result<()> {

@@ -75,3 +75,8 @@ macro_rules! dev_assert {
         }
     };
 }
+
+/// The message of the innermost source of `error`.
+fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}

@@ -37,7 +37,6 @@ use crate::cli::Command;
 use crate::commands::shell::sqlite3;
 
 /// Runs the command in the process's arguments, and returns its exit code.
-#[must_use]
 pub fn run() -> ExitCode {
     let mut arguments = std::env::args_os();
     let result = match arguments

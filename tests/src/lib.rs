@@ -45,6 +45,9 @@ mod view;
 mod wait;
 mod watchdog;
 
+// See the comment in `Cargo.toml`.
+use num_traits as _;
+
 pub use binary::{client_library, quorate, tool_path};
 pub use cli::CheckOutput;
 pub use damage::{Checksum, create_copy, damage_copy, edit_copy};

@@ -1,10 +1,11 @@
 //! The deserializer. Postcard decodes the leaves of a value.
 
-use postcard::Result;
+use postcard::{DecodeError, DeserializerError};
 use serde::de::value::U32Deserializer;
 use serde::de::{DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
+use crate::error::Result;
 use crate::{Error, leading_fields};
 
 /// The bytes that remain.
@@ -13,7 +14,10 @@ pub(crate) struct Decoder<'de>(pub(crate) &'de [u8]);
 impl<'de> Decoder<'de> {
     pub(crate) fn leaf<T: Deserialize<'de>>(&mut self) -> Result<T> {
         let value;
-        (value, self.0) = postcard::take_from_bytes(self.0)?;
+        (value, self.0) = postcard::take_from_bytes(self.0).map_err(|error| match error {
+            DeserializerError::Decode(DecodeError::Pop(_)) => Error::UnexpectedEnd,
+            _ => Error::Invalid,
+        })?;
         Ok(value)
     }
 
@@ -21,7 +25,7 @@ impl<'de> Decoder<'de> {
     #[inline]
     pub(crate) fn mask(&mut self, count: usize) -> Result<u64> {
         let mask = self.leaf()?;
-        if mask <= leading_fields(count) { Ok(mask) } else { Err(Error::DeserializeBadEncoding) }
+        if mask <= leading_fields(count) { Ok(mask) } else { Err(Error::Invalid) }
     }
 }
 
@@ -57,7 +61,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value> {
-        Err(Error::WontImplement)
+        Err(Error::Invalid)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {

@@ -1,11 +1,12 @@
 //! The serializer. Postcard encodes the leaves of a value.
 
+use std::convert::Infallible;
 use std::ops::Range;
 
-use postcard::Result;
 use postcard::ser_flavors::Flavor;
 use serde::{Serialize, Serializer, ser};
 
+use crate::error::Result;
 use crate::{Error, leading_fields};
 
 /// Collects bytes, or only counts them.
@@ -52,19 +53,21 @@ impl Sink for usize {
 
 pub(crate) struct Encoder<S>(pub(crate) S);
 
-impl<S: Sink> Flavor for &mut Encoder<S> {
+impl<S: Sink> Flavor for Encoder<S> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
-    fn try_extend(&mut self, bytes: &[u8]) -> Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.0.put(bytes);
         Ok(())
     }
 
-    fn try_push(&mut self, byte: u8) -> Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.try_extend(&[byte])
     }
 
-    fn finalize(self) -> Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }
@@ -74,7 +77,7 @@ type Name = &'static str;
 macro_rules! leaves {
     ($($method:ident($type:ty))*) => {$(
         fn $method(self, value: $type) -> Result<()> {
-            postcard::Serializer { output: self }.$method(value)
+            postcard::Serializer::from_flavor(self).$method(value).map_err(|_| Error::Invalid)
         }
     )*};
 }
@@ -120,7 +123,7 @@ impl<'a, S: Sink> Serializer for &'a mut Encoder<S> {
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self> {
-        len.ok_or(Error::SerializeSeqLengthUnknown)?.serialize(&mut *self)?;
+        len.ok_or(Error::Invalid)?.serialize(&mut *self)?;
         Ok(self)
     }
 

@@ -34,6 +34,7 @@
 
 mod decoder;
 mod encoder;
+mod error;
 #[cfg(feature = "schema")]
 pub mod schema;
 #[cfg(test)]
@@ -43,9 +44,7 @@ use serde::{Deserialize, Serialize};
 
 use decoder::Decoder;
 use encoder::{Encoder, Sink};
-
-/// Why bytes could not be decoded.
-pub use postcard::Error;
+pub use error::Error;
 
 /// Encodes `value`.
 ///
@@ -84,13 +83,13 @@ fn write<T: Serialize + ?Sized, S: Sink>(value: &T, sink: S) -> S {
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Error> {
     let mut decoder = Decoder(bytes);
     let value = T::deserialize(&mut decoder)?;
-    if decoder.0.is_empty() { Ok(value) } else { Err(Error::DeserializeBadEncoding) }
+    if decoder.0.is_empty() { Ok(value) } else { Err(Error::Invalid) }
 }
 
 /// Decodes a value from the start of `bytes`, and returns the rest too.
 ///
 /// # Errors
-/// [`Error::DeserializeUnexpectedEnd`] if more bytes could complete the value; otherwise as [`decode`].
+/// [`Error::UnexpectedEnd`] if more bytes could complete the value; otherwise as [`decode`].
 pub fn take<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), Error> {
     let mut decoder = Decoder(bytes);
     Ok((T::deserialize(&mut decoder)?, decoder.0))

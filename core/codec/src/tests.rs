@@ -21,7 +21,7 @@ fn the_bytes_never_change() {
     assert_eq!(encode(&value), bytes);
     assert_eq!(decode(bytes), Ok(value));
     for length in 0..bytes.len() {
-        assert_eq!(take::<Vec<Shape>>(&bytes[..length]), Err(Error::DeserializeUnexpectedEnd));
+        assert_eq!(take::<Vec<Shape>>(&bytes[..length]), Err(Error::UnexpectedEnd));
     }
 }
 

@@ -25,7 +25,10 @@ pub const SQLITE_LIMITS: [i32; 12] =
 pub const LIVE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The version of the engine's SQLite, as text and as a number. Programs ask for it before they connect.
-pub const SQLITE_VERSION: (&CStr, i32) = (c"3.54.1", 3_054_001);
+pub const SQLITE_VERSION: (&CStr, i32) = (c"3.55.0", 3_055_000);
+
+/// Its upper limit for `PRAGMA mmap_size`.
+pub const MMAP_BYTES_MAX: i64 = 0x10_0000_0000;
 
 /// Its `PRAGMA compile_options` on Linux, except those that describe the compiler.
 #[rustfmt::skip]
@@ -41,7 +44,7 @@ pub const SQLITE_OPTIONS: &[&CStr] = &[
     c"ENABLE_STAT4", c"HAVE_ISNAN", c"MALLOC_SOFT_LIMIT=1024", c"MAX_ATTACHED=10",
     c"MAX_COLUMN=2001", c"MAX_COMPOUND_SELECT=500", c"MAX_DEFAULT_PAGE_SIZE=8192",
     c"MAX_EXPR_DEPTH=1000", c"MAX_FUNCTION_ARG=1000", c"MAX_LENGTH=1000000000",
-    c"MAX_LIKE_PATTERN_LENGTH=50000", c"MAX_MMAP_SIZE=0x7fff0000", c"MAX_PAGE_COUNT=0xfffffffe",
+    c"MAX_LIKE_PATTERN_LENGTH=50000", c"MAX_MMAP_SIZE=0x1000000000", c"MAX_PAGE_COUNT=0xfffffffe",
     c"MAX_PAGE_SIZE=65536", c"MAX_SCHEMA=10000000", c"MAX_SQL_LENGTH=1000000000",
     c"MAX_TRIGGER_DEPTH=1000", c"MAX_VARIABLE_NUMBER=32766", c"MAX_VDBE_OP=250000000",
     c"MAX_WORKER_THREADS=8", c"MUTEX_PTHREADS", c"SOUNDEX", c"SYSTEM_MALLOC", c"TEMP_STORE=1",

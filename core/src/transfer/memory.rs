@@ -319,7 +319,7 @@ fn range((at, len): (u64, u32)) -> std::ops::Range<usize> {
 /// A cheap stand-in for BLAKE3: four FNV-1a lanes with different offsets.
 fn hash(chunk: &[u8]) -> ChunkHash {
     let mut digest = [0; 32];
-    for (lane, part) in (0_u64..).zip(digest.chunks_exact_mut(8)) {
+    for (lane, part) in (0_u64..).zip(digest.as_chunks_mut::<8>().0) {
         let start = 0xcbf2_9ce4_8422_2325 ^ lane.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let word = chunk
             .iter()

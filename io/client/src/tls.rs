@@ -9,7 +9,7 @@ use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
 use tokio_rustls::rustls::crypto::{
-    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+    CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
 };
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -24,8 +24,13 @@ fn tls_error(problem: String) -> ConnectError {
     ConnectError::Tls { problem }
 }
 
+#[expect(deprecated, reason = "ring is the only TLS provider: see deny.toml")]
+fn provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, ConnectError> {
-    ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| tls_error(error.to_string()))
 }
@@ -63,7 +68,7 @@ pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, ConnectE
 /// Builds a connector that skips certificate verification, for a local server whose identity is
 /// already known.
 pub(super) fn unverified_connector() -> Result<TlsConnector, ConnectError> {
-    let verifier = AcceptAnyCertificate(ring::default_provider().signature_verification_algorithms);
+    let verifier = AcceptAnyCertificate(provider().signature_verification_algorithms);
     let config = builder()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))

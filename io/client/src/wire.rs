@@ -204,7 +204,6 @@ pub fn frame<T: Serialize>(message: &T, out: &mut BytesMut) {
 #[cfg(test)]
 mod tests {
     use quorate_sql::client::{ToClient, ToServer};
-    use tokio::io::AsyncWriteExt as _;
 
     use super::*;
 

@@ -47,7 +47,7 @@ impl RemoteConnection {
     /// Whether a query that is about to run should hold its snapshot open.
     pub(crate) fn is_expected_to_stay_open(&self, shape: &Shape) -> bool {
         let database = self.link.last_database();
-        let spend = || database.trial_runs.fetch_update(Relaxed, Relaxed, |it| it.checked_sub(1));
+        let spend = || database.trial_runs.try_update(Relaxed, Relaxed, |it| it.checked_sub(1));
         // A trial would send a local read to the network.
         shape.has_stayed_open.load(Relaxed)
             || database.local.is_none()

@@ -2,6 +2,7 @@
 //! their values, and they read back as on a file.
 
 use quorate_sql::Value;
+use quorate_sql::limits::MMAP_BYTES_MAX;
 
 use crate::error::Result;
 use crate::ffi::system::Scratch;
@@ -12,9 +13,6 @@ pub(crate) const SETTINGS: [&str; 17] = [
     "checkpoint_fullfsync", "empty_result_callbacks", "fullfsync", "journal_size_limit", "mmap_size",
     "soft_heap_limit", "synchronous", "temp_store", "threads", "wal_autocheckpoint", "writable_schema",
 ];
-
-/// SQLite's upper limit for `mmap_size`.
-const MMAP_BYTES_MAX: i64 = 0x7fff_0000;
 
 /// A connection's values of [`SETTINGS`].
 #[derive(Default)]

@@ -20,7 +20,7 @@ typedef struct QuorateApplication {
   void (*xFinal)(sqlite3_context*);
 } QuorateApplication;
 
-_Static_assert(SQLITE_N_LIMIT==15, "change LIMIT_COUNT in ffi/application.rs");
+_Static_assert(SQLITE_N_LIMIT==16, "change LIMIT_COUNT in ffi/application.rs");
 
 enum { QUORATE_SCHEMA_FUNCTION, QUORATE_COLLATION, QUORATE_MODULE };
 /* The P5 of an OP_IsNull that jumps only in a run with placeholders. */

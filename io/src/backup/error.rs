@@ -6,7 +6,7 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use super::RestorePoint;
-use super::s3::root_cause;
+use crate::root_cause;
 
 /// An error while writing or reading a backup. Messages never contain credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

@@ -13,6 +13,7 @@ use super::file::LineIndex;
 use super::hazelcast::parse_bool;
 use super::note::Notes;
 use super::variables::Variables;
+use crate::root_cause;
 
 /// An XML element with its content.
 #[derive(Debug, Default)]
@@ -54,11 +55,7 @@ pub(crate) fn read(
             Ok(event) => event,
             Err(error) => {
                 let at = offset(reader.error_position());
-                let message = error.to_string();
-                let prefixes = ["ill-formed document: ", "syntax error: "];
-                let reason =
-                    prefixes.iter().find_map(|kind| message.strip_prefix(kind)).unwrap_or(&message);
-                return Err(builder.syntax(at, reason.to_owned()));
+                return Err(builder.syntax(at, root_cause(&error)));
             }
         };
         match event {
@@ -160,7 +157,7 @@ impl Builder<'_> {
             if count >= ConfigLimits::ATTRIBUTES {
                 return Err(self.exceeded(at, ConfigLimits::ATTRIBUTES, "attributes"));
             }
-            let attribute = attribute.map_err(|error| self.syntax(at, error.to_string()))?;
+            let attribute = attribute.map_err(|error| self.syntax(at, root_cause(&error)))?;
             let key = attribute.key.as_ref();
             // Namespace declarations and the schema location are not needed.
             if key == "xmlns" || key.starts_with("xmlns:") || key.starts_with("xsi:") {
@@ -168,7 +165,7 @@ impl Builder<'_> {
             }
             let value = attribute
                 .normalized_value(XmlVersion::Implicit1_0)
-                .map_err(|error| self.syntax(at, error.to_string()))?;
+                .map_err(|error| self.syntax(at, root_cause(&error)))?;
             let name = self.name(at, attribute.key.local_name().as_ref())?;
             let mut location = self.location(self.lines.line_of(at));
             location.path.push_str(&format!("/@{name}"));
@@ -193,7 +190,7 @@ impl Builder<'_> {
 
     fn entity(&mut self, at: usize, entity: &BytesRef<'_>) -> Result<(), ConfigError> {
         let char_ref =
-            entity.resolve_char_ref().map_err(|error| self.syntax(at, error.to_string()))?;
+            entity.resolve_char_ref().map_err(|error| self.syntax(at, root_cause(&error)))?;
         let character = char_ref.or(match entity.as_ref() {
             "lt" => Some('<'),
             "gt" => Some('>'),

@@ -17,6 +17,7 @@ pub(crate) struct HttpClient(Agent);
 
 impl HttpClient {
     pub(crate) fn new(roots: RootCerts, connect_timeout: Duration, read_timeout: Duration) -> Self {
+        #[expect(deprecated, reason = "ring is the only TLS provider: see deny.toml")]
         let tls = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .root_certs(roots);

@@ -70,7 +70,7 @@ fn query(name: &str, server: &str, timeout: Duration) -> io::Result<Vec<(String,
     request.questions.push(Question::new(name, TYPE::SRV.into(), CLASS::IN.into(), false));
     // Without EDNS, Consul returns three random records and does not say that there are more.
     *request.opt_mut() =
-        Some(OPT { opt_codes: Vec::new(), udp_packet_size: EDNS_BYTES_MAX, version: 0 });
+        Some(OPT { opt_codes: Vec::new(), udp_packet_size: EDNS_BYTES_MAX, version: 0, flags: 0 });
     loop {
         let encoded = request.build_bytes_vec().map_err(io::Error::other)?;
         let response = exchange(&encoded, server, timeout).map_err(|error| match error.kind() {

@@ -68,12 +68,12 @@ fn unclassified(error: &Error) -> SqlError {
     let new = |code, message| SqlError::new(SqlErrorKind::Statement, code, message);
     match error {
         Error::SqliteFailure(failure, message) => {
-            new(failure.extended_code, message.clone().unwrap_or_else(|| failure.to_string()))
+            new(failure.extended_code.get(), message.clone().unwrap_or_else(|| failure.to_string()))
         }
         Error::SqlInputError { error, msg, offset, sql } => {
             let near = usize::try_from(*offset).ok().and_then(|offset| sql.get(offset..));
             let near = near.map(excerpt).filter(|near| !near.is_empty()).map(Box::from);
-            SqlError { near, ..new(error.extended_code, msg.clone()) }
+            SqlError { near, ..new(error.extended_code.get(), msg.clone()) }
         }
         other => new(0, other.to_string()),
     }

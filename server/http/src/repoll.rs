@@ -31,7 +31,7 @@ impl Wake for WakeFilter {
 
     fn wake_by_ref(self: &Arc<Self>) {
         let absorb = |state| (state != IDLE).then_some(WOKEN_WHILE_POLLING);
-        if self.state.fetch_update(Ordering::SeqCst, Ordering::SeqCst, absorb).is_err() {
+        if self.state.try_update(Ordering::SeqCst, Ordering::SeqCst, absorb).is_err() {
             self.task.wake();
         }
     }

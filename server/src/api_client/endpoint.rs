@@ -92,6 +92,7 @@ impl Endpoint {
     /// # Errors
     /// [`Failure::Usage`] if the `--tls-ca` file cannot be read.
     pub(super) fn tls(&self, target: &Target) -> Result<TlsConfig, Failure> {
+        #[expect(deprecated, reason = "ring is the only TLS provider: see deny.toml")]
         let config = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
         if let Some(file) = &target.tls_ca {

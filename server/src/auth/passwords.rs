@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use argon2::password_hash::{
-    PasswordHash as Phc, PasswordHasher as _, PasswordVerifier as _, SaltString,
-};
+use argon2::password_hash::phc::PasswordHash as Phc;
+use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use argon2::{Algorithm, Argon2, Params, Version};
 use quorate_core::configuration::{Configuration, HostState, PasswordHash};
 use tokio::sync::Semaphore;
@@ -162,8 +161,7 @@ fn argon2() -> Argon2<'static> {
 }
 
 fn hash_with_salt(password: &Password, salt: &[u8]) -> Option<PasswordHash> {
-    let salt = SaltString::encode_b64(salt).ok()?;
-    let hash = argon2().hash_password(password.expose().as_bytes(), &salt).ok()?;
+    let hash = argon2().hash_password_with_salt(password.expose().as_bytes(), salt).ok()?;
     Some(PasswordHash(hash.to_string()))
 }
 
@@ -180,7 +178,7 @@ fn matches_hash(password: &Password, stored: Option<&PasswordHash>) -> bool {
 }
 
 /// Whether the hash parameters are within the cost limits.
-fn is_affordable(phc: &Phc<'_>) -> bool {
+fn is_affordable(phc: &Phc) -> bool {
     Params::try_from(phc).is_ok_and(|params| {
         params.m_cost() <= MEMORY_KIB_MAX
             && params.t_cost() <= PASSES_MAX
@@ -197,6 +195,17 @@ mod tests {
 
     fn password(text: &str) -> Password {
         text.to_owned().into()
+    }
+
+    /// Configurations store these strings. This one is from the reference implementation of Argon2.
+    #[test]
+    fn hash_is_the_standard_phc_string() {
+        let stored = PasswordHash(
+            "$argon2id$v=19$m=19456,t=2,p=1$MDEyMzQ1Njc4OWFiY2RlZg$rk2Mi3E4dgRMg0fHaYaptWVZRKqs//6b6k3/nntqGJk".to_owned(),
+        );
+        let password = password("correct horse");
+        assert!(matches_hash(&password, Some(&stored)));
+        assert_eq!(hash_with_salt(&password, b"0123456789abcdef").unwrap().0, stored.0);
     }
 
     fn with_ada(stored: &PasswordHash) -> Configuration {

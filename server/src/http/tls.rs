@@ -74,6 +74,7 @@ impl Tls {
     pub(crate) fn load(paths: Option<(&Path, &Path)>) -> Result<Option<Arc<Self>>, Failure> {
         let Some((certificate, key)) = paths else { return Ok(None) };
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
+        #[expect(deprecated, reason = "ring is the only TLS provider: see deny.toml")]
         let provider = Arc::new(ring::default_provider());
         let current = files.read(&provider).map_err(Failure::Usage)?;
         crate::secret_file::warn_if_exposed(key, "TLS key");
@@ -97,10 +98,10 @@ impl Tls {
     pub(crate) fn describe(&self) -> Option<Certificate> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
         let parsed = current.cert.iter().map_while(|it| x509_cert::Certificate::from_der(it).ok());
-        let chain = Vec::from_iter(parsed.map(|it| it.tbs_certificate));
-        let ends = chain.iter().map(|it| it.validity.not_after.to_unix_duration().as_secs());
+        let chain = Vec::from_iter(parsed.map(|it| it.tbs_certificate().clone()));
+        let ends = chain.iter().map(|it| it.validity().not_after.to_unix_duration().as_secs());
         let file = self.files.certificate.display().to_string();
-        let alternatives = chain.first()?.get::<SubjectAltName>().ok().flatten();
+        let alternatives = chain.first()?.get_extension::<SubjectAltName>().ok().flatten();
         let names = alternatives.into_iter().flat_map(|(_, all)| all.0).filter_map(|it| match it {
             GeneralName::DnsName(name) => Some(name.to_string()),
             _ => None,
@@ -116,7 +117,7 @@ impl Tls {
             current.cert.iter().map_while(|it| x509_cert::Certificate::from_der(it).ok());
         let now = crate::auth::unix_time();
         chain.find_map(|certificate| {
-            let validity = certificate.tbs_certificate.validity;
+            let validity = certificate.tbs_certificate().validity();
             if now > validity.not_after.to_unix_duration().as_secs() {
                 return Some("the TLS certificate has expired; renew it");
             }

@@ -105,7 +105,7 @@ fn check_read(node: &Node, round: u64) {
 /// The offset of the newest frame of each page in a WAL.
 fn newest_frames(wal: &[u8]) -> BTreeMap<usize, usize> {
     let frames = wal.get(WAL_HEADER_BYTES..).unwrap_or_default();
-    let frames = frames.chunks_exact(FRAME_HEADER_BYTES + PAGE_BYTES).enumerate();
+    let frames = frames.as_chunks::<{ FRAME_HEADER_BYTES + PAGE_BYTES }>().0.iter().enumerate();
     // Frames with other salts are left over from before the WAL was restarted.
     let current = frames.take_while(|(_, frame)| frame[8..16] == wal[16..24]);
     let page = |frame: &[u8]| u32::from_be_bytes(*frame.first_chunk().expect("a header")) as usize;

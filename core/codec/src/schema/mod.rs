@@ -121,10 +121,9 @@ impl Schema {
                 let mut present = fields.iter().enumerate().filter(|(bit, _)| mask >> bit & 1 == 1);
                 present.try_for_each(|(_, field)| member(field, input))
             }
-            Shape::Enum(variants) => member(
-                variants.get(input.leaf::<usize>()?).ok_or(Error::DeserializeBadEnum)?,
-                input,
-            ),
+            Shape::Enum(variants) => {
+                member(variants.get(input.leaf::<usize>()?).ok_or(Error::Invalid)?, input)
+            }
             Shape::Type(name) => self.skip(&self.0[name], input, path),
         }
     }

@@ -130,7 +130,7 @@ impl CellDecoder {
                 self.decoded = self.buffer.len() - rest.len();
                 Ok(Some(cell))
             }
-            Err(quorate_codec::Error::DeserializeUnexpectedEnd) => Ok(None),
+            Err(quorate_codec::Error::UnexpectedEnd) => Ok(None),
             Err(_) => Err(MalformedCell),
         }
     }

@@ -11,7 +11,6 @@ use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 
 use self::credentials::Credentials;
 use self::transport::Transport;
-pub(super) use self::transport::root_cause;
 pub use self::transport::{Observer, StoreEvent};
 use crate::aws::Variables;
 

@@ -21,6 +21,7 @@ use reqwest::{Body, Certificate, Client, Method, Response, StatusCode};
 use tokio::time::timeout;
 
 use crate::aws::Variables;
+use crate::root_cause;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request fails once no byte has moved for this long.
@@ -61,6 +62,7 @@ impl std::fmt::Debug for Transport {
 impl Transport {
     pub(super) fn new(variables: &Variables, observer: Option<Observer>) -> Result<Self, String> {
         // reqwest uses the process-wide provider. This fails only if one is already installed.
+        #[expect(deprecated, reason = "ring is the only TLS provider: see deny.toml")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut builder = Client::builder().connect_timeout(CONNECT_TIMEOUT).http1_only();
         if let Some(bundle) = variables.ca_bundle()? {
@@ -176,9 +178,4 @@ fn counted(body: Bytes, sent: Arc<AtomicUsize>) -> Body {
         sent.store(end, Ordering::Relaxed);
         Ok::<_, std::convert::Infallible>(body.slice(start..end))
     }))
-}
-
-/// The message of the innermost source of `error`.
-pub(in crate::backup) fn root_cause(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
 }

@@ -132,7 +132,7 @@ fn write_until_killed(dir: &Path) -> ! {
     };
     let (store, _) =
         store::open(dir, Options::default(), on_complete).expect("the directory is new");
-    for index in 1.. {
+    for index in 1..u64::MAX {
         permits.send(()).expect("the thread runs");
         store.submit(PersistId(index), &entry(index)).expect("the thread runs");
     }

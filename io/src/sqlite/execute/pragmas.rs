@@ -8,6 +8,7 @@
 //! All names are in lower case.
 
 use quorate_core::sql::lexer::{Token, Tokens, first_word};
+use quorate_core::sql::limits::MMAP_BYTES_MAX;
 use quorate_core::sql::{Column, Rows, Value};
 
 use super::settings::Setting;
@@ -51,8 +52,7 @@ const REFUSED_PRAGMAS: [&str; 9] = [
     "temp_store_directory", "hexkey", "hexrekey", "key", "rekey",
 ];
 
-/// SQLite's default upper limits for `mmap_size` and `threads`.
-const MMAP_BYTES_MAX: i64 = 0x7fff_0000;
+/// SQLite's default upper limit for `threads`.
 const THREADS_MAX: i64 = 8;
 
 /// The result of a pragma that is not executed: the columns of its single row, or none.

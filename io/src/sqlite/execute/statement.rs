@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_core::engine::SqlLimits;
 use quorate_core::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, StatementKind, Value};
 use rusqlite::limits::Limit;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{CachedStatement, Connection, Error};
 
 use super::application::{ApplicationScope, CacheKeys};
@@ -167,7 +167,7 @@ impl StatementCache {
         sql: &str,
     ) -> Result<(CachedStatement<'c>, StatementInfo), ExecError> {
         let statement = self.prepare_cached(conn, sql)?;
-        let info = refine_info(&statement, self.authorizer.info(), sql)?;
+        let info = refine_info(&statement, self.authorizer.info(), sql);
         Ok((statement, info))
     }
 
@@ -187,7 +187,7 @@ impl StatementCache {
         self.authorizer.reset();
         let statement =
             self.as_client(conn, || conn.prepare(sql).map_err(|error| self.map_error(&error)))?;
-        let info = refine_info(&statement, self.authorizer.info(), sql)?;
+        let info = refine_info(&statement, self.authorizer.info(), sql);
         let actions = self.application.as_ref().map(|scope| scope.take_actions());
         Ok(describe(&statement, &info, actions.unwrap_or_default()))
     }
@@ -208,6 +208,8 @@ impl StatementCache {
             }
         } else if matches!(error, Error::MultipleStatement) {
             failure.message = MULTIPLE_STATEMENTS.into();
+        } else if matches!(error, Error::Empty) {
+            failure.message = "the text contains no SQL statement".into();
         }
         mapped
     }
@@ -270,15 +272,12 @@ impl StatementCache {
 }
 
 /// Removes from `info` what the authorizer saw only because a virtual table accessed its shadow
-/// tables, or because the statement is an EXPLAIN. Fails if the statement is empty.
+/// tables, or because the statement is an EXPLAIN.
 fn refine_info(
     statement: &rusqlite::Statement<'_>,
     mut info: StatementInfo,
     sql: &str,
-) -> Result<StatementInfo, ExecError> {
-    if statement.column_count() == 0 && statement.expanded_sql().is_none() {
-        return Err(refusal(SqlErrorKind::Statement, "the text contains no SQL statement"));
-    }
+) -> StatementInfo {
     let begins = |word: &str| quorate_core::sql::lexer::first_word(sql).eq_ignore_ascii_case(word);
     if !begins("pragma") {
         info.pragma = None;
@@ -290,9 +289,9 @@ fn refine_info(
     info.adds_rows = inserts && info.inserts_directly || info.created.is_some() && info.selects;
     let is_pragma = info.pragma.is_some() || info.pragma_reply.is_some() || info.setting.is_some();
     if statement.is_explain() != 0 || (statement.readonly() && !is_pragma) {
-        return Ok(StatementInfo { reads_storage: info.reads_storage, ..StatementInfo::default() });
+        return StatementInfo { reads_storage: info.reads_storage, ..StatementInfo::default() };
     }
-    Ok(info)
+    info
 }
 
 /// The length limit of values, rows and SQL text, which follows from the memory limit.
@@ -339,7 +338,7 @@ pub(crate) fn bind(
                 format!("the value of parameter {name} has {length} bytes; the limit is {limit}");
             return Err(refusal(SqlErrorKind::TooLarge, message));
         }
-        let bound = prepared.raw_bind_parameter(number, ToSqlOutput::Borrowed(value));
+        let bound = prepared.raw_bind_parameter(number, value);
         bound.map_err(|error| exec_error(&error))?;
     }
     if used < statement.named.len() {

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate_core::sql::SqlErrorKind;
 use rusqlite::config::DbConfig;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, ErrorCode, OptionalExtension as _, params_from_iter};
 use serde::{Deserialize, Serialize};
 
@@ -63,14 +63,14 @@ impl StoredValue {
         }
     }
 
-    fn to_sql(&self) -> ToSqlOutput<'_> {
-        ToSqlOutput::Borrowed(match self {
+    fn as_value_ref(&self) -> ValueRef<'_> {
+        match self {
             Self::Null => ValueRef::Null,
             Self::Integer(number) => ValueRef::Integer(*number),
             Self::Real(number) => ValueRef::Real(*number),
             Self::Text(bytes) => ValueRef::Text(bytes),
             Self::Blob(bytes) => ValueRef::Blob(bytes),
-        })
+        }
     }
 }
 
@@ -207,7 +207,7 @@ fn restore_object(
         let sql = format!("INSERT OR ABORT INTO temp.{table}({list}) VALUES({parameters})");
         let mut insert = conn.prepare(&sql)?;
         values.chunks(columns.len()).try_for_each(|row| {
-            insert.execute(params_from_iter(row.iter().map(StoredValue::to_sql))).map(drop)
+            insert.execute(params_from_iter(row.iter().map(StoredValue::as_value_ref))).map(drop)
         })
     };
     match create() {

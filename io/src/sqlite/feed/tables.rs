@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_core::feed::{ColumnType, FeedSettings, Field, RowImage, Table, TableColumn};
 use rusqlite::Connection;
 use rusqlite::limits::Limit;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::COLUMNS_MAX;
@@ -142,7 +142,6 @@ impl FeedTable {
         let statement = conn.prepare(&format!("{} {clauses}", self.info.select()));
         conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, limit)?;
         let (mut statement, first) = (statement?, usize::from(self.info.rowid.is_some()));
-        let args = args.iter().copied().map(ToSqlOutput::Borrowed);
         let mut rows = statement.query(rusqlite::params_from_iter(args))?;
         while let Some(row) = rows.next()? {
             let rowid = if first == 0 { 0 } else { row.get(0)? };

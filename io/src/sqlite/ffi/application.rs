@@ -15,7 +15,7 @@ type Arguments = *mut *mut ffi::sqlite3_value;
 type Name = *const c_char;
 
 /// SQLite's number of limits. `application.h` asserts it.
-const LIMIT_COUNT: usize = 15;
+const LIMIT_COUNT: usize = 16;
 
 /// `QuorateApplication`, followed by the scope.
 #[repr(C)]

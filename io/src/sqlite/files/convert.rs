@@ -66,7 +66,7 @@ fn add_placeholders(conn: &Connection) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8
         | FunctionFlags::SQLITE_DETERMINISTIC
         | FunctionFlags::SQLITE_INNOCUOUS;
-    let unavailable = |_: &Context<'_>| -> rusqlite::Result<i64> {
+    let unavailable = |_: &mut Context<'_>| -> rusqlite::Result<i64> {
         Err(rusqlite::Error::UserFunctionError("the schema uses an unknown function".into()))
     };
     let known = "SELECT 1 FROM pragma_function_list WHERE name = ?1 COLLATE NOCASE";

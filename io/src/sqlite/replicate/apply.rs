@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_core::engine::{Effect, Fault, MetadataRecord};
 use quorate_core::sql::{Position, SqlErrorKind};
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error};
 
 use super::catalog::{BUMP_VERSION, RELOAD};
@@ -374,7 +374,7 @@ impl Applier {
         let mut statement = self.conn.prepare_cached(sql)?;
         let mut number = 1;
         for value in rowid.map(ValueRef::Integer).into_iter().chain(values) {
-            statement.raw_bind_parameter(number, ToSqlOutput::Borrowed(value))?;
+            statement.raw_bind_parameter(number, value)?;
             number += 1;
         }
         key.map_or(Ok(()), |key| bind_key(&mut statement, number, key))?;
@@ -487,9 +487,10 @@ fn bind_key(
 ) -> rusqlite::Result<()> {
     match key {
         RowKey::Rowid(rowid) => statement.raw_bind_parameter(first, rowid),
-        RowKey::Columns(values) => values.iter().enumerate().try_for_each(|(nth, value)| {
-            statement.raw_bind_parameter(first + nth, ToSqlOutput::Borrowed(*value))
-        }),
+        RowKey::Columns(values) => values
+            .iter()
+            .enumerate()
+            .try_for_each(|(nth, value)| statement.raw_bind_parameter(first + nth, value)),
     }
 }
 

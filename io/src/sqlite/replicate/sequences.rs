@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::Connection;
-use rusqlite::types::{ToSqlOutput, Value, ValueRef};
+use rusqlite::types::{Value, ValueRef};
 
 use super::effects::{self, SequenceRow};
 
@@ -90,14 +90,13 @@ pub(crate) fn apply(
     } else {
         let mut delete = conn.prepare_cached("DELETE FROM sqlite_sequence WHERE name IS ?1")?;
         for (name, _) in names {
-            delete.execute([ToSqlOutput::Borrowed(*name)])?;
+            delete.execute([name])?;
         }
     }
     let mut insert =
         conn.prepare_cached("INSERT INTO sqlite_sequence(rowid, name, seq) VALUES(?1, ?2, ?3)")?;
     for (name, rows) in names {
         for (rowid, value) in rows {
-            let [name, value] = [*name, *value].map(ToSqlOutput::Borrowed);
             insert.execute((rowid, name, value))?;
         }
     }

@@ -46,6 +46,18 @@ fn writes_are_reported_but_not_executed() {
 }
 
 #[test]
+fn readers_know_the_triggers() {
+    let copies = Copies::with(&[
+        "CREATE TABLE t(a)",
+        "CREATE VIEW v AS SELECT a FROM t",
+        "CREATE TRIGGER fill INSTEAD OF INSERT ON v BEGIN INSERT INTO t VALUES(new.a); END",
+    ]);
+    for sql in ["INSERT INTO v VALUES(1)", "DROP TRIGGER fill"] {
+        assert!(describe(&copies.owner, sql).unwrap().description.unwrap().writes, "{sql}");
+    }
+}
+
+#[test]
 fn describe_sees_the_current_schema() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let mut reader = copies.owner.reader().unwrap();

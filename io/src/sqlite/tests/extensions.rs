@@ -233,7 +233,7 @@ fn dbstat_is_interrupted_within_a_table() {
         let mut conn = open_plain(copies.owner.path());
         let (calls, scanned) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
         let (counted, result) = (Arc::clone(&calls), Arc::clone(&scanned));
-        let record = move |_: &rusqlite::functions::Context<'_>| {
+        let record = move |_: &mut rusqlite::functions::Context<'_>| {
             Ok(scanned.swap(counted.load(Relaxed), Relaxed))
         };
         conn.create_scalar_function("scanned", 1, Default::default(), record).unwrap();

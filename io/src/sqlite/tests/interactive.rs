@@ -371,3 +371,23 @@ fn failed_statement_keeps_exactly_the_changes_that_sqlite_keeps() {
     }
     copies.finish();
 }
+
+#[test]
+fn value_that_is_too_big_leaves_its_transaction_open() {
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "CREATE INDEX plain ON t(a)"]);
+    copies.begin();
+    copies.step(&["INSERT INTO t VALUES(1)"]);
+    for sql in [
+        "INSERT INTO t VALUES(zeroblob(2000000000))",
+        "INSERT INTO t VALUES(2), (zeroblob(2000000000))",
+        "INSERT OR FAIL INTO t VALUES(2), (zeroblob(2000000000))",
+    ] {
+        assert_eq!(copies.fails(sql).kind, SqlErrorKind::TooLarge, "{sql}");
+    }
+    copies.end().unwrap();
+    assert_eq!(
+        query(&copies.follower, "SELECT a FROM t"),
+        [[quorate_core::sql::Value::Integer(1)]]
+    );
+    copies.finish();
+}

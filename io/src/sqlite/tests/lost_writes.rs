@@ -174,7 +174,7 @@ fn lost_overwrite_of_a_spilled_frame_fails_the_commit() {
     conn.execute_batch(update).unwrap();
     overwrite(&wal, 0, &old[..32 + 50 * (PAGE + 24)]);
     let error = conn.execute_batch("COMMIT").unwrap_err();
-    assert_eq!(error.sqlite_error().unwrap().extended_code, rusqlite::ffi::SQLITE_IOERR_DATA);
+    assert_eq!(error.sqlite_error().unwrap().extended_code.get(), rusqlite::ffi::SQLITE_IOERR_DATA);
     copies.finish();
 }
 

@@ -78,7 +78,7 @@ fn zeroblob_is_refused_before_a_callback_reads_it() {
     let (sender, seen) = mpsc::channel();
     let conn = ObservedConnection::new(open_plain(":memory:"), move |_| sender.send(()).unwrap());
     conn.execute_batch("CREATE TABLE t(a); INSERT INTO t VALUES(1)").unwrap();
-    let called = |_: &rusqlite::functions::Context<'_>| Ok(true);
+    let called = |_: &mut rusqlite::functions::Context<'_>| Ok(true);
     conn.create_scalar_function("called", 1, Default::default(), called).unwrap();
     assert_eq!(seen.try_iter().count(), 1);
     for sql in [

@@ -1,7 +1,7 @@
 //! The statements that read, compare and write whole rows of one table.
 
 use quorate_core::sql::{Statement, Value};
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _, params_from_iter};
 
 use super::UndoError;
@@ -31,7 +31,7 @@ pub(super) fn owned(value: ValueRef<'_>) -> Value {
 }
 
 pub(super) fn parameters(values: &[Value]) -> impl rusqlite::Params {
-    params_from_iter(values.iter().map(|it| ToSqlOutput::Borrowed(borrowed(it))))
+    params_from_iter(values.iter().map(borrowed))
 }
 
 pub(super) struct Table {

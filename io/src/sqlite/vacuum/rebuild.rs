@@ -16,7 +16,7 @@ use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::limits::Limit;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 
 use crate::snapshot::check_disk_space;
 use crate::sqlite::auto_vacuum::AutoVacuum;
@@ -139,7 +139,7 @@ pub(crate) fn vacuum_into(
     scratch: &[u8],
     mode: AutoVacuum,
 ) -> rusqlite::Result<()> {
-    let scratch = ToSqlOutput::Borrowed(ValueRef::Text(scratch));
+    let scratch = ValueRef::Text(scratch);
     conn.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
     conn.execute_batch(&format!("PRAGMA auto_vacuum = {mode}"))?;
     conn.execute("VACUUM INTO ?1", [&scratch])?;

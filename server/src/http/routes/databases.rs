@@ -132,7 +132,6 @@ pub(crate) async fn create(
 }
 
 /// Authorizes the creation of a database, and returns the configuration with its id and rules.
-#[expect(clippy::result_large_err, reason = "the handlers return it as it is")]
 pub(super) fn prepare_creation(
     app: &App,
     principal: &Principal,

@@ -21,7 +21,8 @@ pub(super) fn flip_bits(disk: &mut Disk, dir: &Path, damage: Damage, context: &m
     let [file, wal] = [FILE, WAL].map(|name| disk.read(&dir.join(name)).unwrap_or_default());
     let in_file = (0..file.len() / PAGE).map(|index| (index as u64 + 1, (FILE, index * PAGE)));
     let mut pages: BTreeMap<u64, _> = in_file.collect();
-    let frames = wal.get(WAL_HEADER..).unwrap_or_default().chunks_exact(FRAME_HEADER + PAGE);
+    let frames =
+        wal.get(WAL_HEADER..).unwrap_or_default().as_chunks::<{ FRAME_HEADER + PAGE }>().0.iter();
     // Frames from before the WAL's last restart have another salt.
     for (index, frame) in frames.take_while(|frame| frame[8..16] == wal[16..24]).enumerate() {
         let number = frame[..4].iter().fold(0, |number, byte| number << 8 | u64::from(*byte));

@@ -108,7 +108,7 @@ fn expect(result: rusqlite::Result<Observed>) -> (Observed, String) {
         Err(Error::SqlInputError { error, msg, .. }) => (error, msg),
         Err(other) => panic!("{other}"),
     };
-    let code = match error.extended_code & 0xff {
+    let code = match error.extended_code.get() & 0xff {
         ffi::SQLITE_ERROR => "SQLITE_UNKNOWN",
         ffi::SQLITE_READONLY => "SQLITE_READONLY",
         ffi::SQLITE_CONSTRAINT => "SQLITE_CONSTRAINT",
