@@ -135,6 +135,21 @@ fn the_tests_that_comments_name_exist() {
     assert!(checked > 100, "only {checked} names were found");
 }
 
+#[test]
+fn the_tests_that_patches_of_sqlite_name_exist() {
+    let sources = String::from_iter(rust_files("io").into_iter().map(|(_, text)| text));
+    let mut checked = 0;
+    for path in files(&Path::new(ROOT).join("io/sqlite/patches"), ".patch") {
+        let text = fs::read_to_string(&path).unwrap();
+        for name in text.lines().filter_map(|line| line.strip_prefix("Test: `")?.strip_suffix("`."))
+        {
+            assert!(sources.contains(&format!("fn {name}(")), "{} names {name}", path.display());
+            checked += 1;
+        }
+    }
+    assert!(checked > 30, "only {checked} names were found");
+}
+
 /// proptest finds the failures that it has saved by the path of the test's source file. If that file
 /// moves, they are silently no longer replayed.
 #[test]

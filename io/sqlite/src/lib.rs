@@ -1,4 +1,4 @@
-//! Links SQLite, compiled with the options and patches that replication requires (`build.rs`).
+//! Links SQLite, compiled with the options and patches that replication requires (`build.rs`, `patches/`).
 //!
 //! `libsqlite3-sys` accepts options only through an environment variable, which a package cannot
 //! set for `cargo install --git`. This crate therefore compiles the same source file itself. Its

@@ -1,4 +1,4 @@
-//! The math functions that SQLite calls instead of the C library's (`math.h`).
+//! The math functions that SQLite calls instead of the C library's (`patches/quorate_math.h`).
 //!
 //! Indexes store their results, so these are part of the format. `libm` computes them with basic
 //! IEEE 754 operations, which give the same bits on every processor.

@@ -21,7 +21,7 @@ pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
 /// The name prefix reserved for Quorate's internal schema objects.
 pub(crate) const RESERVED_PREFIX: &str = "_quorate";
 
-/// With this name, a patch in `io/sqlite/build.rs` asks whether `table_list` is to compile views.
+/// With this name, a patch in `io/sqlite/patches` asks whether `table_list` is to compile views.
 const VIEW_COLUMNS: &str = "quorate.view_columns";
 
 /// Virtual table modules that store their content in ordinary tables, or have no content.

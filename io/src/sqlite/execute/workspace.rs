@@ -1,7 +1,7 @@
 //! Workspaces: connections that run a transaction without the write lock.
 //!
 //! A workspace is an [`Executor`] whose connection SQLite treats as *private* (see the patches in
-//! `io/sqlite/build.rs`). Its write transactions take no lock and never reach the WAL. Their changes
+//! `io/sqlite/patches`). Its write transactions take no lock and never reach the WAL. Their changes
 //! stay in the page cache, over an ordinary read snapshot, until they are rolled back. Statements
 //! therefore run through the same code as when the writer repeats them.
 //!

@@ -1,4 +1,4 @@
-//! Connects an [`ApplicationScope`] to SQLite, through the patches of `io/sqlite/src/application.h`.
+//! Connects an [`ApplicationScope`] to SQLite, through the patches of `io/sqlite/patches/quorate_application.h`.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -14,7 +14,7 @@ type Context = *mut ffi::sqlite3_context;
 type Arguments = *mut *mut ffi::sqlite3_value;
 type Name = *const c_char;
 
-/// SQLite's number of limits. `application.h` asserts it.
+/// SQLite's number of limits. `quorate_application.h` asserts it.
 const LIMIT_COUNT: usize = 16;
 
 /// `QuorateApplication`, followed by the scope.

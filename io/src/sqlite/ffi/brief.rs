@@ -4,7 +4,7 @@
 //! anything that cannot be undone in memory. Its caller then undoes it, and has a worker run it again.
 //!
 //! SQLite rolls back the whole transaction after an interrupt or a failed read. Patches in
-//! `io/sqlite/build.rs` ask [`cut_short`] through the VFS, and then fail only the statement. Rolling that
+//! `io/sqlite/patches` ask [`cut_short`] through the VFS, and then fail only the statement. Rolling that
 //! back to a savepoint needs no I/O, because an attempt has written nothing to a file. They also keep an
 //! attempt from loading the schema and from entering a virtual table, because both may ignore a failed
 //! read and keep what they have concluded from it.

@@ -1,7 +1,7 @@
 //! The VFS through which every copy is opened. It seals and verifies pages, and supplies
 //! [inputs].
 //!
-//! SQLite is patched (`io/sqlite/build.rs`) to announce each page that it has read or is about to
+//! SQLite is patched (`io/sqlite/patches`) to announce each page that it has read or is about to
 //! write, in the database file or the WAL, through a file control on the database file. Other VFSs
 //! ignore these controls. Unlike `xRead` and `xWrite`, they know which page SQLite expects, and
 //! they precede the WAL's frame checksums. A checkpoint verifies a page and never seals it again.

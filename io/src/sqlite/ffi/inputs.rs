@@ -2,7 +2,7 @@
 //!
 //! The time comes through the VFS, and random bytes through replacements of the two SQL functions.
 //! Outside [`with_inputs`], SQLite uses its own. It always chooses rowids itself, and a patch
-//! (`io/sqlite/build.rs`) reports when it has done so.
+//! (`io/sqlite/patches`) reports when it has done so.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::c_int;

@@ -91,7 +91,7 @@ pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
 /// Whether the last statement that has failed since the last call has kept its earlier changes, as
 /// it does when the conflict resolution is `FAIL`.
 pub(super) fn take_kept_changes(conn: &Connection) -> bool {
-    /// Added by a patch in `io/sqlite/build.rs`.
+    /// Added by a patch in `io/sqlite/patches`.
     const STATUS_KEPT_CHANGES: c_int = 0x5155_0301;
     read_counter(conn, STATUS_KEPT_CHANGES, true) != 0
 }
@@ -100,7 +100,7 @@ pub(super) fn take_kept_changes(conn: &Connection) -> bool {
 /// transaction stays open, and must be rolled back to a savepoint before that statement. Returns
 /// whether the previous limit was reached.
 pub(super) fn replace_page_limit(conn: &Connection, pages: Option<u32>) -> bool {
-    /// Added by a patch in `io/sqlite/build.rs`.
+    /// Added by a patch in `io/sqlite/patches`.
     const STATUS_PAGE_LIMIT: c_int = 0x5155_0302;
     read_status(conn, STATUS_PAGE_LIMIT, pages.unwrap_or(0).cast_signed()) != 0
 }

@@ -1,6 +1,6 @@
 //! Collects the rows that this thread's statements read on a private connection.
 //!
-//! A patch (`io/sqlite/src/reads.h`) reports each row that satisfies a `WHERE` clause, by its rowid or
+//! A patch (`io/sqlite/patches/quorate_reads.h`) reports each row that satisfies a `WHERE` clause, by its rowid or
 //! primary key, whichever index the statement has used.
 
 use std::cell::RefCell;

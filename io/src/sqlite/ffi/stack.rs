@@ -4,7 +4,7 @@
 //! substituted into another, and so can a generated column. The real use of the stack is therefore
 //! measured, at two points:
 //!
-//! - Patches in `io/sqlite/build.rs` fail a statement that the compiler would expand or code beyond
+//! - Patches in `io/sqlite/patches` fail a statement that the compiler would expand or code beyond
 //!   the thread's limit.
 //! - The [allocator](super::memory) refuses memory a little further down. That stops whatever builds
 //!   a deep structure as it descends: copies of expressions, triggers, tokenizers, the statements of
@@ -57,7 +57,7 @@ thread_local! {
 /// Makes SQLite's compiler check the stack. Call before any other thread uses SQLite.
 pub(super) fn install() {
     unsafe extern "C" {
-        /// Added by a patch in `io/sqlite/build.rs`.
+        /// Added by a patch in `io/sqlite/patches`.
         fn quorate_check_stack_with(is_too_deep: extern "C" fn() -> c_int);
     }
     extern "C" fn is_too_deep() -> c_int {
