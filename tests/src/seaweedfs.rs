@@ -23,6 +23,7 @@ const DEADLINE: Duration = Duration::from_secs(180);
 ///
 /// The parts of a server talk through sockets in `/tmp` that are named only after their ports, so
 /// servers in different network namespaces would otherwise use each other's metadata and volumes.
+/// See `tests/upstream/seaweedfs-servers-share-grpc-sockets.sh`.
 const WITH_PRIVATE_TMP: &str =
     r#"exec 3<"$0" && mount --bind . /tmp && cd /tmp && exec /proc/self/fd/3 "$@""#;
 

@@ -30,6 +30,7 @@ impl HttpSend for HttpClient {
         };
         let mut response = response.map_err(|error| Error::unexpected(error.to_string()))?;
         // reqsign requires `Code` in role credentials, but metadata emulators such as moto omit it.
+        // See `tests/upstream/moto-imds-credentials-lack-code.sh`.
         if is_role && let Ok(Value::Object(mut fields)) = serde_json::from_slice(response.body()) {
             fields.entry("Code").or_insert("Success".into());
             *response.body_mut() = Value::Object(fields).to_string().into_bytes();

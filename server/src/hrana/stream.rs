@@ -431,6 +431,7 @@ impl<'r> StreamExecutor<'r> {
         let commits = !self.connection.is_autocommit() && self.connection.is_commit(&statement.sql);
         // A client that tracks its transaction by itself may take a failed commit for the end of
         // it. Knex 3.3.0 then returns the stream to its pool, without a rollback.
+        // See `tests/upstream/knex-pools-connection-after-failed-commit.sh`.
         let has_seen_failure = *self.has_failed_commit && self.commit_error.is_none();
         if has_seen_failure && !commits && !self.connection.sees_autocommit() {
             self.connection.leave_failed_commit();

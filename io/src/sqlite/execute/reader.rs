@@ -317,6 +317,7 @@ impl SqliteReader {
 
     /// Discards the index structure that FTS5 caches per connection. An integrity check does not
     /// refresh it, and reports corruption if the table has changed since (SQLite 3.55.0).
+    /// See `tests/upstream/sqlite-fts5-integrity-check-uses-stale-index.sh`.
     fn reconnect_virtual_tables(&mut self) -> Result<(), Fault> {
         self.statements.clear(&self.conn);
         self.statements.authorizer.set_enforcing(false);

@@ -54,10 +54,11 @@ fn without_rowids(report: &str) -> String {
 
 /// Whether the first finding of an integrity check is only that a page could not be read.
 ///
-/// SQLite 3.54 does not fail the statement for an I/O error in a b-tree or the free list. It returns a
+/// SQLite does not fail the statement for an I/O error in a b-tree or the free list. It returns a
 /// row with one of these texts (`checkTreePage`, `checkList` and `checkPtrmap` in btree.c). An intact
 /// copy would then be given up for one failed read. A wrong checksum gives the same rows, and must be
 /// ruled out first. Test: `failed_read_does_not_make_an_intact_copy_corrupt`.
+/// See `tests/upstream/sqlite-integrity-check-reports-failed-read-as-damage.sh`.
 fn is_failed_read(report: &str) -> bool {
     const TEXTS: [&str; 3] =
         ["unable to get the page", "failed to get page", "Failed to read ptrmap"];

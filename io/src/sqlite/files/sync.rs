@@ -335,7 +335,8 @@ impl Syncer {
         pages
     }
 
-    /// Like [`Self::checkpoint`], without regard to space or to other threads.
+    /// Like [`Self::checkpoint`], without regard to space or to other threads. Both numbers are -1 if the
+    /// checkpoint is busy, which even `NOOP` can be while another connection commits.
     fn run_checkpoint(&self, mode: &str) -> Result<(i64, i64), Fault> {
         let sql = format!("PRAGMA wal_checkpoint({mode})");
         self.conn.query_row(&sql, [], |row| Ok((row.get(1)?, row.get(2)?))).map_err(fault)

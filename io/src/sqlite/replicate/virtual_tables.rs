@@ -4,6 +4,7 @@
 //! with `content=s` and no columns, for example, takes its columns from `s`, and cannot be opened
 //! once `s` is gone. A statement that followers run as text could therefore succeed on one
 //! connection and fail on another. Owner and followers both reconnect before such a statement.
+//! See `tests/upstream/sqlite-fts4-drop-depends-on-connection.sh`.
 
 use std::sync::Arc;
 

@@ -23,6 +23,7 @@ pub(crate) struct LiteralInsert {
     pub(crate) table: String,
     /// The statement without its semicolon. `Inf` is replaced by a number: sqlite3 3.53 writes that
     /// word for an infinity, but SQLite takes it for a column name.
+    /// See `tests/upstream/sqlite-dump-writes-infinity-as-inf.sh`.
     pub(crate) sql: String,
     /// The offset in `sql` of the end of `VALUES`.
     rows_at: usize,
