@@ -5,12 +5,9 @@
 mod target;
 mod variables;
 
-use clap::{Parser, Subcommand, ValueEnum};
-use quorate_core::configuration::{Rejection, check_server_name};
+use clap::{Parser, Subcommand};
 
-pub(crate) use self::target::{
-    DATA_DEFAULT, SERVICE_DATA, SERVICE_SETTINGS, Target, default_data_dir,
-};
+pub(crate) use self::target::{SERVICE_SETTINGS, Target, default_data_dir};
 pub(crate) use self::variables::check_variables;
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
@@ -138,13 +135,6 @@ pub(crate) enum Command {
     },
 }
 
-/// A server's role.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Role {
-    Master,
-    Replica,
-}
-
 /// Parses `DB` or `DB/SHARD`.
 ///
 /// # Errors
@@ -163,16 +153,6 @@ pub(crate) fn parse_database_name(name: &str) -> Result<(&str, Option<&str>), Fa
         "invalid database name '{name}': expected DB or DB/SHARD, using letters, digits, '-' and \
          '_'"
     )))
-}
-
-/// Parses the name of a zone. It is empty for none, as the Helm chart passes it for a pod without one.
-pub(crate) fn parse_zone(text: &str) -> Result<String, Rejection> {
-    // A zone's name has the same form as a server's, but a Kubernetes label may also have dots.
-    let name = text.replace('.', "_");
-    if name.is_empty() || check_server_name(&name).is_ok() {
-        return Ok(name);
-    }
-    Err(Rejection::BadZoneName { name: format!("{text:.80}") })
 }
 
 #[cfg(test)]

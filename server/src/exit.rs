@@ -4,9 +4,8 @@ use std::io;
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use quorate_service::escape::printable;
 use thiserror::Error;
-
-use crate::output::terminal::printable;
 
 /// A command failure. The variant determines the exit code.
 #[derive(Debug, Error)]
@@ -53,6 +52,20 @@ pub(crate) enum Failure {
     /// A signal interrupted the command, or a second one its graceful shutdown.
     #[error("{0}")]
     Killed(String),
+}
+
+impl From<quorate_service::Error> for Failure {
+    fn from(error: quorate_service::Error) -> Self {
+        use quorate_service::Error as E;
+        match error {
+            E::Settings(message) => Self::Usage(message),
+            E::StaleDisk(message) => Self::StaleDisk(message),
+            E::Storage(message) => Self::Storage(message),
+            E::LeaveUnconfirmed(message) => Self::LeaveUnconfirmed(message),
+            E::Removed(message) => Self::Removed(message),
+            other => Self::refused(other),
+        }
+    }
 }
 
 /// The table of exit codes, for `quorate --help`.

@@ -1,33 +1,14 @@
-//! The code of the `quorate` binary: command line, HTTP API and logging. The protocol logic is in
-//! `quorate-core`, and the I/O in `quorate-io`. Applications use `quorate-client`, not this crate.
+//! The commands of the `quorate` binary. They do not know how a node serves its clients, which is the job of
+//! `quorate-service`. Applications use that crate or `quorate-client`, not this one.
 #![forbid(unsafe_code)]
 
-mod admission;
-mod advice;
-mod api;
 mod api_client;
-mod auth;
-mod changes;
 mod cli;
 mod commands;
-mod counted;
 mod exit;
-mod gateway;
-mod hrana;
-mod http;
-mod listener;
-mod native;
 mod output;
-mod own_defaults;
-mod plaintext;
-mod proxy;
-mod random;
-mod request_stats;
-mod secret_file;
-mod shutdown;
 #[cfg(test)]
 mod test_support;
-mod timeouts;
 
 use std::process::ExitCode;
 

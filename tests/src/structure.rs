@@ -62,7 +62,9 @@ fn requests_have_no_skipped_fields() {
 fn no_statement_is_recognized_by_its_exact_text() {
     let comparison =
         regex_lite::Regex::new(r"\.sql(\.as_str\(\))? *[=!]=|match [\w.]*\.sql\.as_str").unwrap();
-    for directory in ["core/sql/src", "core/src", "io/client/src", "io/src", "server/src"] {
+    for directory in
+        ["core/sql/src", "core/src", "io/client/src", "io/src", "server/src", "server/service/src"]
+    {
         for path in sources(&Path::new(ROOT).join(directory)) {
             let text = fs::read_to_string(&path).unwrap_or_default();
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();

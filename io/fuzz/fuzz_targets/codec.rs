@@ -2,7 +2,7 @@
 //! Whatever decodes must have a stable encoding, whether or not its memory is counted.
 #![no_main]
 
-#[path = "../../../server/src/counted.rs"]
+#[path = "../../../server/service/src/counted.rs"]
 mod counted;
 
 use counted::{Allowance, Counted};

@@ -2,10 +2,10 @@
 #![no_main]
 #![allow(dead_code)]
 
-#[path = "../../../server/src/counted.rs"]
+#[path = "../../../server/service/src/counted.rs"]
 mod counted;
 
-#[path = "../../../server/src/hrana"]
+#[path = "../../../server/service/src/hrana"]
 mod hrana {
     mod proto;
     mod websocket {

@@ -3,13 +3,13 @@
 use std::fmt::Display;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use quorate_service::api::confirmation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use ureq::http::{Method, Request};
 
 use super::{COMMAND_TIMEOUT, Client};
-use crate::api::confirmation;
 use crate::exit::Failure;
 
 /// Encodes a name for a path or a query.

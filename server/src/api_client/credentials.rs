@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_service::auth::admin_token;
 use quorate_text::Invisible;
 
-use crate::auth::admin_token;
 use crate::cli::Target;
 use crate::exit::Failure;
 

@@ -5,17 +5,17 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_service::api::node_info;
+use quorate_service::api::node_info::NodeInfo;
+use quorate_service::http::certificates;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::CertificateError;
 use tokio_rustls::rustls::crypto::ring;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::api::node_info;
-use crate::api::node_info::NodeInfo;
 use crate::cli::Target;
 use crate::exit::Failure;
-use crate::http::certificates;
 
 /// The verifier's error name for a CA certificate presented as a server certificate.
 const CA_AS_END_ENTITY: &str = "CaUsedAsEndEntity";
@@ -130,7 +130,7 @@ pub(crate) fn running_node(data: &Path) -> Result<NodeInfo, Failure> {
             node_info::path(data).display()
         ))
     })?;
-    let start = crate::advice::start(data);
+    let start = quorate_service::advice::start(data);
     let Some(info) = info else {
         return Err(Failure::NoNode(format!("no node is running on {dir}: {start}")));
     };

@@ -12,6 +12,8 @@ use std::io;
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use quorate_service::api::confirmation::{self, Hazard};
+use quorate_service::api::sql::OWNER_AWAY;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::Agent;
@@ -23,8 +25,6 @@ pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
 pub(crate) use self::native::NativeTarget;
 use self::socket::{ConnectedFlag, Destination};
-use crate::api::confirmation::{self, Hazard};
-use crate::api::sql::OWNER_AWAY;
 use crate::cli::Target;
 use crate::exit::Failure;
 

@@ -6,14 +6,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use quorate_service::advice::SERVICE_DATA;
+use quorate_service::node::DATA_DEFAULT;
 
 use crate::exit::Failure;
 
-/// The default data directory of `quorate start`.
-pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
-/// The data directory in `packaging/quorate.service`.
-pub(crate) const SERVICE_DATA: &str = "/var/lib/quorate";
-/// The environment of that service.
+/// The environment of the service in `packaging/quorate.service`.
 pub(crate) const SERVICE_SETTINGS: &str = "/etc/quorate.env";
 const HEADING: &str = "Connection";
 

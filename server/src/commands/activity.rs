@@ -2,9 +2,9 @@
 
 use clap::Args;
 use quorate_core::configuration::MAIN;
+use quorate_service::api::activity::{ActivityList, ActivityView};
 use ureq::http::Method;
 
-use crate::api::activity::{ActivityList, ActivityView};
 use crate::api_client::{Client, segment};
 use crate::cli::Target;
 use crate::exit::Failure;

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_core::node::StuckShard;
+use quorate_service::api::view::StatusView;
 
 use super::db::shard_names;
 use super::partial_file::{self, already_exists};
 use super::sync::PROGRESS_TEMPLATE;
-use crate::api::view::StatusView;
 use crate::api_client::{Client, Download};
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;

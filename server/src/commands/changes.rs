@@ -13,19 +13,20 @@ use quorate_core::WallTime;
 use quorate_core::configuration::MAIN;
 use quorate_core::sql::{RequestError, Value};
 use quorate_io::backup::format_time;
+use quorate_service::changes::json::{self, Encoder, Format, Placed};
+use quorate_service::changes::parse_start;
+use quorate_service::changes::typed::OnMismatch;
+use quorate_service::escape::printable;
 use tokio::sync::oneshot;
 
+use super::position_file::PositionFile;
 use super::script::literals::{blob_literal, quoted};
 use super::shell::connect::connect;
 use super::signals;
-use crate::changes::json::{self, Encoder, Format, Placed};
-use crate::changes::parse_start;
-use crate::changes::position_file::PositionFile;
-use crate::changes::typed::OnMismatch;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::print;
-use crate::output::terminal::{self, printable};
+use crate::output::terminal::{self};
 
 /// The readable form shows this many characters of a value or a statement.
 const VALUE_CHARS_MAX: usize = 60;

@@ -1,11 +1,12 @@
 //! `quorate db create --from-db`: copies a live database, through temporary files.
 
+use quorate_service::api::databases::{CreateRequest, DatabaseView};
+use quorate_service::api::settings::SettingsJson;
+
 use super::backup::fetch;
 use super::backups::working_dir;
 use super::database_file::DatabaseSource;
 use super::{db, new_database};
-use crate::api::databases::{CreateRequest, DatabaseView};
-use crate::api::settings::SettingsJson;
 use crate::api_client::Client;
 use crate::cli::parse_database_name;
 use crate::exit::Failure;

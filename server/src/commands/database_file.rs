@@ -6,12 +6,12 @@ use std::io::{Read as _, Seek as _};
 use std::path::Path;
 
 use quorate_io::sqlite::{DatabaseBuilder, scratch_directory};
+use quorate_service::api::maintenance::RestoreResponse;
 
 use super::input::{Input, Pass, SQLITE_MAGIC, TextEncoding};
 use super::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement};
 use super::script::statement::first_word;
 use super::script::{ScriptCommand, ScriptReader};
-use crate::api::maintenance::RestoreResponse;
 use crate::api_client::Client;
 use crate::exit::Failure;
 use crate::output::progress::Progress;

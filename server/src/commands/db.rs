@@ -4,6 +4,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use quorate_core::configuration::{MAIN, Rejection};
+use quorate_service::api::admin::Change;
+use quorate_service::api::confirmation::Hazard;
+use quorate_service::api::databases::{CreateRequest, DatabaseView};
+use quorate_service::api::settings::SettingsJson;
+use quorate_service::api::sql::{SqlBody, SqlResponse, StatementBody};
 use ureq::http::Method;
 
 use super::database_file::DatabaseSource;
@@ -11,11 +16,6 @@ use super::db_config::{ConfigArgs, Placement, SettingArgs};
 use super::input::TextEncoding;
 use super::usage::UsageArgs;
 use super::{clone, commit_change, db_config, new_database};
-use crate::api::admin::Change;
-use crate::api::confirmation::Hazard;
-use crate::api::databases::{CreateRequest, DatabaseView};
-use crate::api::settings::SettingsJson;
-use crate::api::sql::{SqlBody, SqlResponse, StatementBody};
 use crate::api_client::{Client, segment};
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;

@@ -4,16 +4,16 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_io::config::DatabaseConfig;
+use quorate_service::api::admin::Change;
+use quorate_service::api::confirmation::Hazard;
+use quorate_service::api::databases::{ChangePlan, ConfigureRequest, DatabaseView};
+use quorate_service::api::settings::SettingsJson;
 use serde::Serialize;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
 use super::db::{Switch, format_databases, read_text_file};
 use super::{print_warnings, warn_if_pending};
-use crate::api::admin::Change;
-use crate::api::confirmation::Hazard;
-use crate::api::databases::{ChangePlan, ConfigureRequest, DatabaseView};
-use crate::api::settings::SettingsJson;
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
@@ -124,7 +124,7 @@ pub(crate) struct Placement {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=64))]
     copies: Option<u8>,
     /// Zone whose servers own the shards; "" for none
-    #[arg(long, value_name = "ZONE", value_parser = crate::cli::parse_zone)]
+    #[arg(long, value_name = "ZONE", value_parser = quorate_service::node::parse_zone)]
     zone: Option<String>,
 }
 

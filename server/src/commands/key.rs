@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use quorate_service::api::users::{KeyRequest, KeyView};
+use quorate_service::auth::{format_public_key, parse_public_key};
 use ureq::http::Method;
 
 use super::commit_change;
 use super::db::read_text_file;
-use crate::api::users::{KeyRequest, KeyView};
 use crate::api_client::{Client, segment};
-use crate::auth::{format_public_key, parse_public_key};
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};

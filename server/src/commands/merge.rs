@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_core::State;
+use quorate_service::api::admin::{ArchiveView, Change, MergeRequest};
+use quorate_service::api::confirmation::Hazard;
+use quorate_service::api::view::{ServerHealth, StatusView};
 use serde_json::{Map, Value};
 use ureq::http::Method;
 
 use super::commit_change;
-use crate::api::admin::{ArchiveView, Change, MergeRequest};
-use crate::api::confirmation::Hazard;
-use crate::api::view::{ServerHealth, StatusView};
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;

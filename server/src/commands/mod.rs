@@ -19,6 +19,7 @@ pub(crate) mod new_identity;
 pub(crate) mod origins;
 mod partial_file;
 pub(crate) mod playground;
+mod position_file;
 pub(crate) mod proxy;
 pub(crate) mod recover;
 pub(crate) mod restore;
@@ -40,15 +41,15 @@ pub(crate) mod user;
 pub(crate) mod verify;
 
 use clap::CommandFactory as _;
+use quorate_service::api::admin::Change;
+use quorate_service::escape::printable;
 use serde::Serialize;
 use ureq::http::Method;
 
-use crate::api::admin::Change;
 use crate::api_client::Client;
 use crate::cli::Cli;
 use crate::exit::Failure;
 use crate::output::print;
-use crate::output::terminal::printable;
 
 pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     // Buffered, because the generator panics on a write error such as a closed pipe.

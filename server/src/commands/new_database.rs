@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 
+use quorate_service::api::databases::{CreateRequest, ImportRequest};
+use quorate_service::api::maintenance::RestoreResponse;
+
 use super::database_file::{DatabaseFile, upload};
 use super::{print_warnings, warn_if_pending};
-use crate::api::databases::{CreateRequest, ImportRequest};
-use crate::api::maintenance::RestoreResponse;
 use crate::api_client::{Client, segment};
 use crate::exit::Failure;
 

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_core::Window;
 use quorate_io::log_store::{self, DataDir, Predecessor, StoreError};
+use quorate_service::advice;
 
 use super::start::switch_to_owner;
-use crate::advice;
 use crate::cli::default_data_dir;
 use crate::exit::Failure;
 use crate::output::print;

@@ -2,10 +2,10 @@
 
 use clap::Subcommand;
 use quorate_core::configuration::AllowedOrigins;
+use quorate_service::api::admin::OriginsRequest;
 use ureq::http::Method;
 
 use super::commit_change;
-use crate::api::admin::OriginsRequest;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;

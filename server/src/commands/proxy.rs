@@ -1,4 +1,4 @@
-//! `quorate proxy`: flags and lifecycle. The handlers are in [`crate::proxy`].
+//! `quorate proxy`: flags and lifecycle. The handlers are in [`quorate_service::proxy`].
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{ConnectError, Options};
+use quorate_service::admission::RequestSizeArgs;
+use quorate_service::http::Tls;
+use quorate_service::listener::{ListenAddress, bind_exact, raise_open_files};
+use quorate_service::proxy::ProxyState;
+use quorate_service::shutdown::Phase;
+use quorate_service::{plaintext, proxy};
 use tracing::{info, warn};
 
 use super::logging::LogArgs;
 use super::{logging, signals};
-use crate::admission::RequestSizeArgs;
 use crate::api_client::NativeTarget;
 use crate::cli::Target;
 use crate::exit::Failure;
-use crate::http::Tls;
-use crate::listener::{ListenAddress, bind_exact, raise_open_files};
-use crate::proxy::ProxyState;
-use crate::shutdown::Phase;
-use crate::{plaintext, proxy};
 
 /// A warning is logged if no server is reachable this long after startup.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,7 +65,7 @@ pub(crate) struct ProxyArgs {
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
-    timeouts: crate::timeouts::ClientTimeouts,
+    timeouts: quorate_service::timeouts::ClientTimeouts,
 }
 
 /// Runs the proxy until it receives a signal.
@@ -77,6 +77,7 @@ pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
     let _logging = logging::start(&args.log)?;
     crate::cli::check_variables("proxy")?;
     raise_open_files();
+    quorate_io::Allocator::limit_retention();
     args.request_size.apply();
     // Single-threaded, because a request costs less than waking another thread.
     let runtime =
@@ -119,7 +120,9 @@ async fn serve(
         Ok(()) => {}
     }
     if let Some(tls) = &tls {
-        tls.watch()?;
+        tls.watch();
+        let reloaded = tls.clone();
+        signals::on_hangup(move || reloaded.request_reload())?;
         proxy.tls.get_or_init(|| tls.clone());
     }
     let acceptor = tls.as_ref().map(Tls::acceptor).transpose()?;

@@ -9,10 +9,10 @@ use comfy_table::{
     CellAlignment, ColumnConstraint, ContentLineStyle, LineStyle, Table, Width, presets,
 };
 use quorate_core::sql::Value;
+use quorate_service::escape::printable;
 
 use super::script::literals::{blob_literal, identifier, literal};
 use crate::output::table;
-use crate::output::terminal::printable;
 
 /// The output format for results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]

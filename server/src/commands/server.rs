@@ -4,21 +4,24 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use quorate_core::configuration::{self, Registration};
+use quorate_service::api::admin::{
+    DrainRequest, RegistrationRequest, RoleRequest, TieBreakerRequest,
+};
+use quorate_service::api::confirmation::Hazard;
+use quorate_service::api::databases::{CopyRequest, OwnerRequest};
+use quorate_service::api::view::StatusView;
+use quorate_service::escape::printable;
+use quorate_service::node::Role;
 use serde::Serialize;
 use ureq::http::Method;
 
 use super::commit_change;
 use super::db::shard_path;
 use super::db_config::{format_plan, preview};
-use crate::api::admin::{DrainRequest, RegistrationRequest, RoleRequest, TieBreakerRequest};
-use crate::api::confirmation::Hazard;
-use crate::api::databases::{CopyRequest, OwnerRequest};
-use crate::api::view::StatusView;
 use crate::api_client::{Client, segment};
-use crate::cli::{Role, Target};
+use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::print;
-use crate::output::terminal::printable;
 
 /// How often a command asks for the progress of a server that leaves.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,6 +1,7 @@
 //! Signal handling: the first SIGTERM or SIGINT starts a graceful shutdown, and the second exits
 //! immediately.
 
+use quorate_service::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::Failure;
@@ -9,12 +10,12 @@ use crate::exit::Failure;
 /// the message `killed`.
 ///
 /// # Errors
-/// [`Failure::Refused`] if a handler cannot be installed.
+/// [`Error::Refused`] if a handler cannot be installed.
 pub(crate) fn listen(
     on_first: impl FnOnce() + Send + 'static,
     on_second: impl FnOnce() + Send + 'static,
     killed: &'static str,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let mut terminate = catch(SignalKind::terminate())?;
     let mut interrupt = catch(SignalKind::interrupt())?;
     tokio::spawn(async move {
@@ -29,10 +30,23 @@ pub(crate) fn listen(
     Ok(())
 }
 
+/// Calls `reload` at each SIGHUP, which then no longer ends the process.
+///
+/// # Errors
+/// [`Error::Refused`] if the handler cannot be installed.
+pub(crate) fn on_hangup(reload: impl Fn() + Send + 'static) -> Result<(), Error> {
+    let mut hangup = catch(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            reload();
+        }
+    });
+    Ok(())
+}
+
 /// The handler stays installed for the life of the process, even if the `Signal` is dropped.
-pub(super) fn catch(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind)
-        .map_err(|error| Failure::Refused(format!("cannot install signal handlers: {error}")))
+pub(super) fn catch(kind: SignalKind) -> Result<Signal, Error> {
+    signal(kind).map_err(|error| Error::Refused(format!("cannot install signal handlers: {error}")))
 }
 
 async fn next(terminate: &mut Signal, interrupt: &mut Signal) {

@@ -6,13 +6,13 @@ use std::{io, thread};
 
 use clap::Args;
 use percent_encoding::NON_ALPHANUMERIC;
+use quorate_service::api::view::StatusView;
+use quorate_service::escape::shell_quote;
 
-use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::status::{Screen, render, servers};
-use crate::output::terminal::shell_quote;
 use crate::output::{print, print_json};
 
 /// ANSI sequence that clears the screen and moves the cursor to the top.

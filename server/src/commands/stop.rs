@@ -1,15 +1,15 @@
 //! `quorate stop`: shuts down a node gracefully.
 
 use clap::Args;
+use quorate_service::api::admin::{Change, DrainRequest, StopRequest, StopResponse};
+use quorate_service::api::view::StatusView;
+use quorate_service::escape::printable;
 use ureq::http::Method;
 
 use super::server::{POLL_INTERVAL, drain};
-use crate::api::admin::{Change, DrainRequest, StopRequest, StopResponse};
-use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;
-use crate::output::terminal::printable;
 
 /// Arguments of `quorate stop`.
 #[derive(Args, Debug)]

@@ -7,10 +7,10 @@ use clap::Args;
 use indicatif::{MultiProgress, ProgressBar};
 use quorate_core::SyncMethod;
 use quorate_core::node::ResyncStatus;
+use quorate_service::api::copy_status::CopyStatusView;
+use quorate_service::api::maintenance::{SyncBody, SyncStarted};
+use quorate_service::api::view::StatusView;
 
-use crate::api::copy_status::CopyStatusView;
-use crate::api::maintenance::{SyncBody, SyncStarted};
-use crate::api::view::StatusView;
 use crate::api_client::{Client, segment};
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;

@@ -1,10 +1,10 @@
 //! `quorate upgrade`: shows and finalizes a rolling upgrade.
 
 use clap::Subcommand;
+use quorate_service::api::version::{VersionRequest, VersionView};
 use ureq::http::Method;
 
 use super::commit_change;
-use crate::api::version::{VersionRequest, VersionView};
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;

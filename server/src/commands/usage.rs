@@ -2,9 +2,9 @@
 
 use clap::Args;
 use quorate_core::load::Load;
+use quorate_service::api::usage::UsageReport;
 
 use super::activity::{full_name, one_line};
-use crate::api::usage::UsageReport;
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;

@@ -4,17 +4,17 @@ use std::io::{self, BufRead as _};
 
 use clap::{Subcommand, ValueEnum};
 use quorate_core::configuration::{Grants, UserRole as Role, WILDCARD};
+use quorate_service::api::users::{
+    EXPIRES_MAX, GrantRequest, NewToken, Password, PasswordRequest, TokenRequest, TokenView,
+    UserRequest, UserView,
+};
+use quorate_service::auth::unix_time;
 use quorate_text::Invisible;
 use serde::Serialize;
 use ureq::http::Method;
 
 use super::{commit_change, print_warnings, warn_if_pending};
-use crate::api::users::{
-    EXPIRES_MAX, GrantRequest, NewToken, Password, PasswordRequest, TokenRequest, TokenView,
-    UserRequest, UserView,
-};
 use crate::api_client::{Client, prompt_for_password, segment};
-use crate::auth::unix_time;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};

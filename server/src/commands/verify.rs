@@ -1,9 +1,9 @@
 //! `quorate verify`: checks that all copies of a database are identical.
 
 use clap::Args;
+use quorate_service::api::maintenance::{Comparison, VerifyBody};
 
 use super::db::shard_names;
-use crate::api::maintenance::{Comparison, VerifyBody};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;

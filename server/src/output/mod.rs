@@ -12,7 +12,7 @@ use comfy_table::{ContentArrangement, Table, presets};
 use crate::exit::Failure;
 
 /// A longer result is printed as several tables, because laying out a table needs all its rows.
-pub(crate) const TABLE_ROWS_MAX: usize = 10_000;
+pub(crate) const TABLE_ROWS_MAX: usize = quorate_service::hrana::BATCH_ROWS_MAX;
 
 /// A borderless table that adapts to the width of the terminal.
 pub(crate) fn table(headings: &[impl AsRef<str>]) -> Table {

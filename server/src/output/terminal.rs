@@ -2,7 +2,6 @@
 
 use std::io;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
-use std::path::Path;
 
 use indicatif::ProgressStyle;
 use tokio::runtime::Runtime;
@@ -26,21 +25,6 @@ pub(crate) fn confirm(question: &str, hint: &str) -> Result<(), Failure> {
         "y" | "yes" => Ok(()),
         _ => Err(Failure::refused("nothing was changed")),
     }
-}
-
-/// Escapes control characters other than newline and tab.
-pub(crate) fn printable(text: &str) -> String {
-    let is_escaped = |c: char| c.is_control() && c != '\n' && c != '\t';
-    let escape =
-        |c: char| if is_escaped(c) { c.escape_default().to_string() } else { c.to_string() };
-    text.chars().map(escape).collect()
-}
-
-/// A path as one shell word, for commands that are printed to be copied.
-pub(crate) fn shell_quote(path: &Path) -> String {
-    let path = path.display().to_string();
-    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
 /// Whether both standard input and standard output are terminals.

@@ -15,9 +15,9 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use quorate_io::backup::{BackupError, BackupReader, BackupStore, Identities};
 use quorate_io::sqlite::scratch_directory;
+use quorate_service::api::timelines::{Fate, RangeView, TimelineView};
 use tempfile::TempDir;
 
-use crate::api::timelines::{Fate, RangeView, TimelineView};
 use crate::api_client::Client;
 use crate::cli::{SERVICE_SETTINGS, Target, parse_database_name};
 use crate::exit::Failure;

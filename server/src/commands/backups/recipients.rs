@@ -2,10 +2,10 @@
 
 use clap::Args;
 use quorate_io::backup::recipient_keys;
+use quorate_service::api::backup::RecipientsRequest;
+use quorate_service::api::view::StatusView;
 use ureq::http::Method;
 
-use crate::api::backup::RecipientsRequest;
-use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::commands::commit_change;

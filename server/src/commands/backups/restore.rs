@@ -14,12 +14,12 @@ use quorate_io::backup::{
     BackupError, BackupReader, History, RestorePoint, format_time, read_time, timeline_id,
     wall_clock,
 };
+use quorate_service::api::databases::CreateRequest;
+use quorate_service::api::view::StatusView;
 use serde_json::json;
 
 use super::timeline::{Point, find_history};
 use super::{StoreArgs, revocations, working_dir};
-use crate::api::databases::CreateRequest;
-use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::commands::database_file::DatabaseSource;

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use quorate_core::backup::Timeline;
 use quorate_core::configuration::Revocation;
 use quorate_io::backup::BackupReader;
+use quorate_service::api::view::StatusView;
+use quorate_service::auth::unix_time;
 use ureq::http::Method;
 
-use crate::api::view::StatusView;
 use crate::api_client::{Client, segment};
-use crate::auth::unix_time;
 use crate::commands::commit_change;
 use crate::exit::Failure;
 

@@ -1,8 +1,8 @@
 //! `quorate backups snapshot`: stores a snapshot in the continuous backup now.
 
 use clap::Args;
+use quorate_service::api::backup::{SnapshotBody, SnapshotView};
 
-use crate::api::backup::{SnapshotBody, SnapshotView};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::commands::db::shard_names;

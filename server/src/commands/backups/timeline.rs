@@ -5,9 +5,9 @@ use std::path::Path;
 use quorate_core::WallTime;
 use quorate_core::configuration::MAIN;
 use quorate_io::backup::{BackupReader, History, select_history, timeline_id};
+use quorate_service::api::timelines::{Fate, TimelineView, fates};
 
 use super::{format_ranges, working_dir};
-use crate::api::timelines::{Fate, TimelineView, fates};
 use crate::cli::parse_database_name;
 use crate::exit::Failure;
 

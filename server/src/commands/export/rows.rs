@@ -3,13 +3,13 @@
 use std::io::{self, Write};
 
 use quorate_core::sql::{Column, Value};
+use quorate_service::escape::printable;
 
 use super::Format;
 use super::csv::CsvWriter;
 use super::workbook::Workbook;
 use crate::commands::import::columns::ColumnKind;
 use crate::commands::row_format::{OutputMode, RowFormat, RowFormatter, looks_like_formula};
-use crate::output::terminal::printable;
 
 enum Encoder<'w> {
     Csv(CsvWriter, &'w mut dyn Write),

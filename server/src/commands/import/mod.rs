@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum as _};
 use quorate_core::sql::Value;
+use quorate_service::escape::printable;
 
 use self::columns::{Column, ColumnKind};
 use self::csv::{CsvRecords, looks_like_json};
@@ -32,7 +33,6 @@ use super::shell::{Settings, load_script};
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::print;
-use crate::output::terminal::printable;
 
 /// Arguments of `quorate import`.
 #[derive(Args, Debug)]

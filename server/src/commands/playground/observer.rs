@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use quorate_client as client;
 use quorate_core::node::ConditionReport;
+use quorate_service::api::copy_status::CopyStatusView;
+use quorate_service::api::view::StatusView;
 
 use super::DATABASE;
 use super::board::Board;
 use super::nodes::ProcessState;
-use crate::api::copy_status::CopyStatusView;
-use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 

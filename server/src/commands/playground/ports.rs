@@ -2,8 +2,9 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 
+use quorate_service::random::random_bytes;
+
 use crate::exit::Failure;
-use crate::random::random_bytes;
 
 /// The range lies below Linux's ephemeral ports (32768 and up), so that an outgoing connection
 /// cannot take the port of a node that is down.

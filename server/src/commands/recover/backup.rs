@@ -7,10 +7,10 @@ use quorate_core::backup::{RestoreTarget, Timeline};
 use quorate_core::recovery::{BackupEnd, RecoveryPlan, Source};
 use quorate_core::{ClusterId, LogId};
 use quorate_io::backup::{BackupReader, History};
+use quorate_service::api::maintenance::RestoreResponse;
 use tempfile::TempDir;
 
 use super::RecoveryArgs;
-use crate::api::maintenance::RestoreResponse;
 use crate::api_client::Client;
 use crate::commands::backups::working_dir;
 use crate::commands::database_file::DatabaseSource;

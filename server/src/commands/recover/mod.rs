@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_core::recovery::{RecoveryPlan, RecoveryRequest, ShardPlan, Source};
+use quorate_service::api::admin::Change;
 
 use self::backup::Backup;
 use super::backups::StoreArgs;
 use super::warn_if_pending;
-use crate::api::admin::Change;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;

@@ -10,16 +10,16 @@ use quorate_core::configuration::{
 };
 use quorate_core::{ClusterId, ClusterVersion, WallTime};
 use quorate_io::backup::{BackupReader, History, format_time};
+use quorate_service::api::databases::CreateRequest;
+use quorate_service::api::settings::SettingsJson;
+use quorate_service::api::version::VersionView;
+use quorate_service::api::view::StatusView;
+use quorate_service::auth::{ISSUED_AHEAD_MAX, unix_time};
 
 use super::RestoreCluster;
 use super::servers::ServerMap;
 use super::source::{self, Source};
-use crate::api::databases::CreateRequest;
-use crate::api::settings::SettingsJson;
-use crate::api::version::VersionView;
-use crate::api::view::StatusView;
 use crate::api_client::Client;
-use crate::auth::{ISSUED_AHEAD_MAX, unix_time};
 use crate::commands::db::check_creation;
 use crate::exit::Failure;
 
@@ -179,7 +179,7 @@ impl Plan {
     pub(super) fn validate(&self, client: &Client, status: &StatusView) -> Result<(), Failure> {
         if !status.databases.is_empty() && !status.restoring {
             let rejection = HostRejection::RestorationNeedsEmptyCluster.into();
-            return Err(Failure::refused(crate::advice::rejection(&rejection)));
+            return Err(Failure::refused(quorate_service::advice::rejection(&rejection)));
         }
         let VersionView { cluster_version, .. } = client.get("/admin/version")?;
         if cluster_version < self.cluster_version {

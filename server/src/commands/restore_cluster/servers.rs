@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use quorate_core::configuration::{DatabaseRules, PlacementRule, Role, Settings, WILDCARD};
+use quorate_service::api::view::ServerView;
 
-use crate::api::view::ServerView;
 use crate::exit::Failure;
 
 pub(super) fn parse_pair(text: &str) -> Result<(String, String), &'static str> {

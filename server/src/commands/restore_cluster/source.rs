@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::backup::{Manifest, ManifestName};
 use quorate_core::{ClusterId, WallTime};
 use quorate_io::backup::{BackupError, BackupReader, History, format_time};
+use quorate_service::api::view::StatusView;
 
-use crate::api::view::StatusView;
 use crate::exit::Failure;
 
 /// A description names this many databases at most.

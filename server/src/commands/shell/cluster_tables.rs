@@ -6,8 +6,8 @@ use indicatif::HumanBytes;
 use quorate_core::NodeId;
 use quorate_core::client::{Layout, LayoutShard};
 use quorate_core::configuration::CopyStatus;
+use quorate_service::api::copy_status::CopyStatusView;
 
-use crate::api::copy_status::CopyStatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::output::table;

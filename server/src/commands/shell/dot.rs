@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use quorate_core::sql::Value;
+use quorate_service::escape::printable;
 
 use super::errors::ShellError;
 use super::interpreter::Interpreter;
@@ -14,7 +15,6 @@ use crate::commands::input::{Input, TextEncoding};
 use crate::commands::row_format::{OutputMode, text_of};
 use crate::commands::script::literals::quoted;
 use crate::output::table;
-use crate::output::terminal::printable;
 
 /// Name, arguments and help text of each command.
 pub(super) const COMMANDS: [(&str, &str, &str); 28] = [

@@ -3,10 +3,10 @@
 use quorate_client::{ConnectError, Error, SqlErrorKind};
 use quorate_core::client::Layout;
 use quorate_core::sql::RequestError;
+use quorate_service::hrana::StreamError;
+use quorate_service::native::is_version_refusal;
 
 use crate::exit::Failure;
-use crate::hrana::StreamError;
-use crate::native::is_version_refusal;
 
 const TOKEN_ADVICE: &str = "An admin token is valid only on its node's host; a user's token \
     (`quorate user token add NAME`) is valid everywhere";
@@ -156,7 +156,7 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
             _ => sql.to_string(),
         },
         Error::Shard(RequestError::NoQuorum { missing, needed, voters }) if missing.is_empty() => {
-            crate::gateway::too_few_copies(*needed, *voters)
+            quorate_service::gateway::too_few_copies(*needed, *voters)
         }
         Error::Shard(RequestError::NoQuorum { missing, needed, voters }) => {
             let names: Vec<String> = missing.iter().map(|node| layout.name_of(*node)).collect();

@@ -4,6 +4,8 @@ use std::time::Instant;
 
 use quorate_core::sql::lexer::Tokens;
 use quorate_core::sql::{Statement, StatementKind};
+use quorate_service::escape::printable;
+use quorate_service::hrana::StreamedRows;
 
 use super::dot;
 use super::errors::ShellError;
@@ -17,9 +19,7 @@ use crate::commands::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement,
 use crate::commands::script::literals::{LiteralInsert, quoted};
 use crate::commands::script::statement::first_word;
 use crate::commands::script::{ScriptCommand, ScriptReader, survey};
-use crate::hrana::StreamedRows;
 use crate::output::progress::Progress;
-use crate::output::terminal::printable;
 
 pub(super) const FAILED_DUMP: &str = "ROLLBACK marks a dump that failed";
 pub(super) const TRUNCATED_STATEMENT: &str =

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_core::client::LayoutShard;
+use quorate_service::escape::printable;
 
 use self::completion::{CompletionNames, NAMES_MAX};
 use self::editor::{Input, LineEditor};
@@ -37,7 +38,6 @@ use super::script::statement;
 use crate::cli::Target;
 use crate::exit::Failure;
 use crate::output::terminal;
-use crate::output::terminal::printable;
 
 /// Maximum time that loading completion names may delay the prompt.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);

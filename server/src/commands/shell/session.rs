@@ -9,6 +9,9 @@ use quorate_core::client::{Layout, LayoutShard};
 use quorate_core::configuration::MAIN;
 use quorate_core::sql::{Rows, Statement, Value};
 use quorate_io::sqlite::is_query;
+use quorate_service::escape::printable;
+use quorate_service::hrana::{EmbeddedStream, StreamError, StreamedRows};
+use quorate_service::proxy::ProxyCaller;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind};
 
@@ -20,9 +23,7 @@ use crate::commands::row_format::text_of;
 use crate::commands::script::statement::first_word;
 use crate::commands::signals;
 use crate::exit::Failure;
-use crate::hrana::{EmbeddedStream, StreamError, StreamedRows};
-use crate::output::terminal::{self, printable};
-use crate::proxy::ProxyCaller;
+use crate::output::terminal::{self};
 
 /// Timeout for the first layout.
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use quorate_core::sql::Statement;
+use quorate_service::hrana::values_bytes;
 
 use super::errors::ShellError;
 use super::session::Session;
 use crate::commands::script::literals::LiteralInsert;
-use crate::hrana::values_bytes;
 
 /// The queue is full at this many bytes, or [`STATEMENTS_MAX`] statements after merging.
 const BYTES_MAX: usize = 1024 * 1024;

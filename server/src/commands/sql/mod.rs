@@ -6,13 +6,13 @@ use std::io::{self, BufReader};
 
 use clap::Args;
 use quorate_io::sqlite::is_query;
+use quorate_service::api::sql::{ConsistencyBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
 
 use self::results::Printer;
 use super::row_format::FormatArgs;
 use super::script::statement::split;
-use crate::api::sql::{ConsistencyBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;

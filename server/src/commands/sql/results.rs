@@ -3,14 +3,14 @@
 use std::fmt;
 
 use quorate_core::sql::Value;
+use quorate_service::http::routes::sql::value;
 use serde::Deserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 use crate::commands::row_format::{OutputMode, RowFormat, RowFormatter, row_count};
-use crate::http::routes::sql::value;
 use crate::output::{TABLE_ROWS_MAX, print};
 
-/// Prints a [`crate::api::sql::SqlResponse`], or a part of one.
+/// Prints a [`quorate_service::api::sql::SqlResponse`], or a part of one.
 #[derive(Clone, Copy)]
 pub(super) struct Printer<'p> {
     format: &'p RowFormat,

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::api::backup::BackupView;
+use quorate_service::api::backup::BackupView;
 
 /// Summarizes all shards in one line.
 pub(super) fn summary(backup: &BackupView) -> String {

@@ -10,17 +10,13 @@ use std::fmt::Write;
 
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use quorate_core::configuration::{Registration, Role};
-use quorate_core::node::ConditionReport;
+use quorate_service::api::problems::all_problems;
+use quorate_service::api::view::{LogView, ServerHealth, ServerView, StatusView};
 
 pub(crate) use self::sections::Screen;
-use crate::api::view::{LogView, ServerHealth, ServerView, StatusView};
-use crate::output::terminal::printable;
 
 /// The header names at most this many databases.
 const DATABASES_NAMED: usize = 20;
-
-/// Maximum number of conditions shown with the same code.
-const SIMILAR_SHOWN: usize = 5;
 
 /// Renders the full status, including any cluster statistics in `view`.
 pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> String {
@@ -40,22 +36,6 @@ pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> S
         }
     }
     text
-}
-
-/// One line for each condition and warning, most urgent first. A failure can affect thousands of
-/// shards, so only the first few conditions with each code are spelled out.
-pub(crate) fn all_problems(view: &StatusView) -> Vec<String> {
-    let mut lines = Vec::new();
-    for similar in view.conditions.chunk_by(|a, b| a.code == b.code) {
-        let (shown, rest) = similar.split_at(similar.len().min(SIMILAR_SHOWN));
-        lines.extend(shown.iter().map(|condition| printable(&condition.to_string())));
-        lines.extend(rest.first().map(|ConditionReport { title, .. }| {
-            format!("{title}: {} more like this; `quorate status --json` lists all.", rest.len())
-        }));
-    }
-    lines.extend(view.warnings.iter().cloned());
-    lines.extend(sections::unanswered(view));
-    lines
 }
 
 fn write_summary(text: &mut String, view: &StatusView) {

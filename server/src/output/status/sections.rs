@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use quorate_core::stats::PacketCount;
-
-use super::grid::{Grid, Row, wrapped};
-use crate::api::cluster_stats::{
+use quorate_service::api::cluster_stats::{
     COPY_LEGEND, LatencyView, MessageCounts, PairLatency, PairMessages, ShardRow, WriteAvailability,
 };
-use crate::api::view::{ServerHealth, StatusView};
+use quorate_service::api::view::{ServerHealth, StatusView};
+
+use super::grid::{Grid, Row, wrapped};
 
 /// A wait that is still in progress is shown only once it has lasted this many microseconds.
 const SHOWN_WAIT_US_MIN: u64 = 1_000;
@@ -102,14 +102,6 @@ fn shard_row(view: &StatusView, shard: &ShardRow) -> Row {
         copy.map(|copy| copy.mark.clone()).unwrap_or_default()
     };
     Row { lead, cells: view.servers.iter().map(|server| cell(&server.name)).collect() }
-}
-
-/// Names the servers whose statistics are missing, if any.
-pub(super) fn unanswered(view: &StatusView) -> Option<String> {
-    let silent = view.gathered.unanswered.iter();
-    let silent = Vec::from_iter(silent.map(|entry| format!("{} ({})", entry.server, entry.why)));
-    (!silent.is_empty())
-        .then(|| format!("NO ANSWER: {}. Their values are shown as `?`.", silent.join(", ")))
 }
 
 /// Renders a server-by-server matrix, calling `cell` for each pair of different servers.

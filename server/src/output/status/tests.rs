@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use quorate_core::node::{Cause, Condition, ShardName, Subject};
 use quorate_core::{Counters, NoQuorum, State};
+use quorate_service::api::cluster_stats::ClusterStats;
+use quorate_service::api::view::QuorumView;
 
 use super::*;
-use crate::api::cluster_stats::ClusterStats;
-use crate::api::view::QuorumView;
 
 const PIPE: Screen = Screen { width: None, colors: false };
 

@@ -1,9 +1,10 @@
 //! Tests of the shard, latency and traffic sections of `quorate status`.
 
-use super::*;
-use crate::api::cluster_stats::{
+use quorate_service::api::cluster_stats::{
     ClusterStats, CopyCell, QuorumView, SentTraffic, UnresponsiveServer,
 };
+
+use super::*;
 use crate::output::status::{render, tests};
 
 /// A cluster of `count` servers, of which the last does not respond and the one before it is away.

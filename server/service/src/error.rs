@@ -1,0 +1,35 @@
+//! Why a node or a proxy has not started, or has stopped.
+
+/// Why a node has not started, has stopped, or has refused a call. Each message says what to do.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The settings or the configuration files are invalid. Nothing was started.
+    #[error("{0}")]
+    Settings(String),
+    /// The data directory was restored from an older state or cloned, or its cluster was replaced.
+    #[error("{0}")]
+    StaleDisk(String),
+    /// The data directory is locked, full or unreadable.
+    #[error("{0}")]
+    Storage(String),
+    /// The node stopped on request, but could not hand over or be removed.
+    #[error("{0}")]
+    LeaveUnconfirmed(String),
+    /// An operator removed the running server from the cluster.
+    #[error("{0}")]
+    Removed(String),
+    /// The cluster or the operating system has refused something.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl Error {
+    pub(crate) fn refused(error: impl ToString) -> Self {
+        Self::Refused(error.to_string())
+    }
+
+    pub(crate) fn settings(error: impl ToString) -> Self {
+        Self::Settings(error.to_string())
+    }
+}

@@ -1,0 +1,483 @@
+//! The HTTP API: status and metrics, the cluster layout, SQL, and administration.
+//!
+//! `server/openapi.yaml` describes every operation and its role, except those of [`crate::hrana`].
+//!
+//! While there are no users, only local connections are accepted. They can use the monitor's
+//! routes; everything else requires the node's admin token (see [`crate::auth`]).
+//!
+//! Limits:
+//! - Connections: [`server::CONNECTIONS_MAX`]. Event subscribers: [`EVENTS_MAX`].
+//! - Headers must arrive within [`quorate_http::HEADER_TIMEOUT`] of their first byte, and the next
+//!   request within [`quorate_http::IDLE_TIMEOUT`].
+//! - A request body may stall for [`quorate_http::BODY_READ_TIMEOUT`], and a response for
+//!   [`write_timeout::WRITE_TIMEOUT`].
+//! - Body size: [`BODY_BYTES_MAX`], [`crate::admission::request_bytes_max`] for SQL, or
+//!   [`quorate_io::snapshot::UPLOAD_BYTES_MAX`] for a restore.
+//! - Status routes respond within [`HANDLER_TIMEOUT`].
+
+mod body;
+mod confirmed;
+mod cors;
+mod cut_off;
+mod error;
+mod fast_path;
+pub(crate) mod layout_feed;
+pub(crate) mod request_body;
+pub mod routes;
+pub(crate) mod server;
+mod subscribers;
+mod timeline;
+mod tls;
+pub(crate) mod upgrade;
+mod write_timeout;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{delete, get, patch, post, put};
+use axum::{Extension, Json, Router, middleware};
+use futures_util::future::Either;
+use quorate_core::Status;
+use quorate_core::WallTime;
+use quorate_core::configuration::{DatabaseRules, UserRole};
+use quorate_core::engine::Work;
+use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
+use quorate_core::stats::ProcessInfo;
+use quorate_io::runtime::{Handle, Stopped};
+use tokio::sync::watch;
+
+pub(crate) use self::error::{ApiError, as_json};
+use self::layout_feed::LayoutFeed;
+pub(crate) use self::server::serve;
+use self::subscribers::Subscribers;
+use self::timeline::Timeline;
+pub(crate) use self::tls::accept;
+pub use self::tls::{Tls, certificates};
+pub(crate) use self::write_timeout::WRITE_TIMEOUT;
+use crate::api::admin::ArchiveView;
+use crate::api::view::{LayoutView, StatusView};
+use crate::auth::admin_token::AdminToken;
+use crate::auth::{Authenticator, Need, Principal, RouteNeed, guard};
+use crate::changes::{Feeds, reconnect};
+use crate::hrana::HranaState;
+use crate::request_stats::RequestStats;
+use crate::shutdown::Shutdown;
+use crate::timeouts::ClientTimeouts;
+
+/// Replaces a claim that a database does not exist, on a node with a damaged configuration log.
+pub(crate) const CONFIGURATION_FROZEN: &str =
+    "this node's log is damaged, so it may not know every database; use another node";
+/// Default maximum request body size in bytes.
+pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of a request that may contain a database configuration, in bytes.
+const DATABASE_BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a request with all users of a cluster, in bytes.
+const CREDENTIALS_BODY_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum number of concurrent `/events` subscribers.
+pub(crate) const EVENTS_MAX: usize = 2048;
+/// Timeout for the status and health routes.
+pub(crate) const HANDLER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the node's description of its process, such as the certificate's expiry, is refreshed.
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// State shared by all handlers. It is an `Arc` because the router clones it several times per
+/// request.
+pub(crate) type App = Arc<AppState>;
+
+/// The contents of an [`App`].
+pub(crate) struct AppState {
+    pub(crate) handle: Handle,
+    pub(crate) auth: Authenticator,
+    pub(crate) hrana: Arc<HranaState>,
+    feeds: Feeds,
+    pub(crate) timeouts: ClientTimeouts,
+    pub(crate) shutdown: Shutdown,
+    warnings: Vec<String>,
+    /// Default rules for databases created without a configuration.
+    rules: DatabaseRules,
+    subscribers: Arc<Subscribers>,
+    layout_feed: LayoutFeed,
+    timeline: Timeline,
+    pub(crate) client_metrics: ClientMetrics,
+    request_stats: RequestStats,
+    /// The certificate of the HTTP and client ports, if TLS is enabled.
+    tls: Option<Arc<Tls>>,
+    /// Set before any port is served.
+    pub(crate) loopback: OnceLock<LoopbackPorts>,
+    /// The cluster-wide settings that this node was started with.
+    pub(crate) own_defaults: OnceLock<crate::own_defaults::OwnDefaults>,
+    /// The node's `--backup-to`, if it has one.
+    pub(crate) backup_location: OnceLock<String>,
+    /// The permanent archives found when the node last started or joined.
+    pub(crate) archives: watch::Sender<Vec<ArchiveView>>,
+}
+
+/// The ports of this node that listen on loopback. The cluster does not publish them if it spans hosts.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoopbackPorts {
+    /// The name of this node's server.
+    pub(crate) server: String,
+    pub(crate) http: Option<SocketAddr>,
+    pub(crate) client: Option<SocketAddr>,
+}
+
+/// Counters for the native-protocol client port.
+#[derive(Default)]
+pub(crate) struct ClientMetrics {
+    /// The number of connections that are open now.
+    clients: AtomicU64,
+    pub(crate) requests: AtomicU64,
+}
+
+impl ClientMetrics {
+    /// Counts an open connection until the returned guard is dropped.
+    pub(crate) fn track_connection(&self) -> impl Drop + '_ {
+        struct ConnectionGuard<'a>(&'a AtomicU64);
+        impl Drop for ConnectionGuard<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+        self.clients.fetch_add(1, Ordering::Relaxed);
+        ConnectionGuard(&self.clients)
+    }
+}
+
+impl AppState {
+    /// Creates the state for the node behind `handle`. `warnings` are shown in its status, `rules`
+    /// are the defaults for new databases, and `database` is the default for libSQL drivers. Must
+    /// be called within a Tokio runtime, because it spawns the layout feed.
+    pub(crate) fn new(
+        handle: Handle,
+        admin: AdminToken,
+        warnings: Vec<String>,
+        rules: DatabaseRules,
+        (database, timeouts): (Option<String>, ClientTimeouts),
+        request_stats: RequestStats,
+        tls: Option<Arc<Tls>>,
+    ) -> io::Result<App> {
+        Ok(Arc::new(Self {
+            auth: Authenticator::new(admin)?,
+            hrana: Arc::new(HranaState::new(database)),
+            feeds: Feeds::default(),
+            timeouts,
+            shutdown: Shutdown::default(),
+            warnings,
+            rules,
+            subscribers: Subscribers::new(EVENTS_MAX),
+            layout_feed: LayoutFeed::spawn(handle.clone()),
+            timeline: Timeline::spawn(handle.clone()),
+            client_metrics: ClientMetrics::default(),
+            request_stats,
+            tls,
+            loopback: OnceLock::new(),
+            own_defaults: OnceLock::new(),
+            backup_location: OnceLock::new(),
+            archives: watch::Sender::default(),
+            handle,
+        }))
+    }
+
+    /// Authorizes and starts a client's SQL request, and counts it in the metrics and the slow-query
+    /// log. `on_progress` is a listener as for [`Handle::sql_with_progress`].
+    pub(crate) fn sql<F: Fn() -> bool + Send + Sync + 'static>(
+        &self,
+        principal: &Principal,
+        request: Request,
+        on_progress: F,
+    ) -> impl Future<Output = Result<sql::Response, Stopped>> + use<'_, F> {
+        if let Err(error) = self.authorize_sql(principal, &request) {
+            return Either::Left(std::future::ready(Ok(error.into())));
+        }
+        let mut request = Work::request(request, principal.caller().cloned());
+        request.transaction.client = Some(principal.address);
+        Either::Right(self.request_stats.run(&self.handle, request, on_progress))
+    }
+
+    /// Keeps the node's description of this process current, because the certificate is reloaded.
+    pub(crate) async fn describe_process(self: App) {
+        while !self.handle.has_stopped() {
+            let info = ProcessInfo {
+                software: Some(env!("CARGO_PKG_VERSION").to_owned()),
+                certificate: self.tls.as_ref().and_then(|tls| tls.describe()),
+                backup_location: self.backup_location.get().cloned(),
+            };
+            let wall = WallTime(crate::auth::unix_time() * 1_000_000);
+            self.handle.describe_process(info, wall).await;
+            tokio::time::sleep(DESCRIBE_INTERVAL).await;
+        }
+    }
+
+    /// Whether the configuration log is damaged, so that this node may lack some databases.
+    pub(crate) async fn is_configuration_frozen(&self) -> bool {
+        let Ok(status) = self.handle.status().await else { return false };
+        let mut own = status.conditions.iter().filter(|c| c.subject.server() == Some(&status.name));
+        own.any(|condition| condition.cause == quorate_core::node::Cause::LogDamaged)
+    }
+
+    /// The warnings about this process, for its status.
+    fn warnings(&self) -> Vec<String> {
+        let both = self.own_defaults.get().zip(self.handle.configuration());
+        let ignored = both.and_then(|(own, config)| own.warning(&config));
+        self.warnings.iter().cloned().chain(ignored).collect()
+    }
+
+    async fn status(&self) -> Result<Status, Response> {
+        self.handle.status().await.map_err(unavailable)
+    }
+
+    /// Runs a single read-only statement on a shard.
+    async fn read(
+        &self,
+        (database, shard): (&str, &str),
+        sql: &str,
+        consistency: Consistency,
+        timeout: Duration,
+    ) -> Result<Reply, Stopped> {
+        let (database, shard) = (database.to_owned(), Some(shard.to_owned()));
+        let transaction = Statements::new(vec![Statement::new(sql)]);
+        let request = Request { database, shard, transaction, op: Op::Read(consistency), timeout };
+        Ok(self.handle.sql(request).await?.reply)
+    }
+
+    /// Whether `principal` is a user whose access may have ended without this node's knowledge.
+    pub(crate) fn may_have_missed_revocation(&self, principal: &Principal) -> bool {
+        principal.caller().is_some() && !self.handle.has_contact()
+    }
+
+    async fn view(&self) -> Result<StatusView, Response> {
+        Ok(StatusView::new(&self.status().await?, self.warnings()))
+    }
+}
+
+/// Builds an error response with the general `kind` of its status.
+pub(crate) fn error_response(code: StatusCode, message: &str) -> Response {
+    ApiError::new(code, message).into()
+}
+
+/// A 503 response in the standard error format.
+pub(crate) fn unavailable(reason: impl ToString) -> Response {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, &reason.to_string())
+}
+
+/// The refusal of a user's request at a node that may have missed the end of that user's access.
+pub(crate) fn access_unconfirmed() -> Response {
+    unavailable(
+        "this node does not hear the coordinator, so it cannot tell whether this user still has \
+         access; nothing was changed. Use another node, or run the command on this one's machine \
+         with --data",
+    )
+}
+
+/// The response of a successful `/healthz`.
+pub(crate) fn healthy() -> Response {
+    ([(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
+}
+
+/// Each group of routes has its own authorization layer, so a new route inherits the requirement
+/// of its group. The fallback is protected too.
+fn router(app: App) -> Router {
+    let require = |need: RouteNeed| middleware::from_fn_with_state((app.clone(), need), guard);
+    let open = Router::new()
+        .route("/", get(routes::console::index))
+        .route("/console/{file}", get(routes::console::file))
+        .route("/openapi.yaml", get(routes::openapi::serve))
+        .route("/healthz", get(healthz))
+        .route("/readyz", get(routes::readiness::serve))
+        .layer(middleware::from_fn(with_timeout));
+    let monitoring = Router::new()
+        .route("/status", get(routes::status::serve))
+        .route("/overview", get(routes::overview::serve))
+        .route("/admin/servers", get(routes::servers::list))
+        .route("/metrics", get(routes::metrics::serve))
+        .layer(middleware::from_fn(with_timeout))
+        .layer(require(|_| Need::Monitor));
+    let placement = Router::new()
+        .route("/db/{db}", get(routes::databases::show))
+        .route("/db/{db}/copies", get(routes::copies::list))
+        .layer(middleware::from_fn(with_timeout))
+        .layer(require(|database| Need::Inspect(database)));
+    let listings = Router::new()
+        .route("/identity", get(routes::users::identity))
+        .route("/layout", get(layout))
+        .route("/db", get(routes::databases::list))
+        .layer(middleware::from_fn(with_timeout))
+        .fallback(not_found)
+        .layer(require(|_| Need::Identity));
+    let query = Router::new()
+        .route("/db/{db}/query", post(routes::sql::query))
+        .layer(require(|database| Need::Database(database, UserRole::Reader)));
+    let events = Router::new()
+        .route("/events", get(routes::events::serve))
+        .layer(require(|_| Need::Identity));
+    let streams = Router::new()
+        .route("/db/{db}/changes", get(routes::changes::serve))
+        .layer(require(|database| Need::Database(database, UserRole::Reader)))
+        .merge(events)
+        .route_layer(middleware::from_fn_with_state(app.clone(), reconnect::at_node));
+    let write = Router::new()
+        .route("/db/{db}/execute", post(routes::sql::execute))
+        .route("/db/{db}/session", post(routes::session::open))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(require(|database| Need::Database(database, UserRole::Writer)));
+    let maintenance = Router::new()
+        .route("/db/{db}/verify", post(routes::verify::verify))
+        .route("/db/{db}/backup", get(routes::backup::download))
+        .route("/db/{db}/usage", get(routes::usage::of_database))
+        .route("/db/{db}/snapshot", post(routes::snapshot::snapshot))
+        .route("/db/{db}/restore", post(routes::restore::restore))
+        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
+        .layer(require(|database| Need::Database(database, UserRole::Admin)));
+    let tenants = Router::new()
+        .route(
+            "/db/{db}",
+            put(routes::databases::create)
+                .patch(routes::databases::configure)
+                .delete(routes::databases::remove),
+        )
+        .route("/db/{db}/import", post(routes::import::import))
+        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
+        .route("/admin/activity", get(routes::activity::list))
+        .route("/admin/usage", get(routes::usage::of_all))
+        .route("/admin/activity/{id}", delete(routes::activity::cancel))
+        .route_layer(middleware::from_fn(without_parameters))
+        .layer(require(|_| Need::SomeAdmin));
+    let databases = Router::new()
+        .route("/db/{db}/owner", put(routes::databases::set_owner))
+        .route("/db/{db}/copies/{server}", patch(routes::databases::change_copy))
+        .route(
+            "/db/{db}/signed-tokens",
+            delete(routes::keys::revoke_tokens).patch(routes::keys::inherit),
+        )
+        .route("/db/{db}/sync", post(routes::copies::sync))
+        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
+        .route(
+            "/admin/backup-recipients",
+            get(routes::admin::backup_recipients).put(routes::admin::set_backup_recipients),
+        )
+        .route("/admin/recovery", post(routes::recover::recover))
+        .route("/admin/recovery/plan", post(routes::recover::plan))
+        .route("/admin/restoration", put(routes::restoration::begin))
+        .route("/admin/restoration/finish", post(routes::restoration::finish))
+        .layer(DefaultBodyLimit::max(CREDENTIALS_BODY_BYTES_MAX));
+    let admin = Router::new()
+        .route("/admin/stop", post(routes::stop::stop))
+        .route("/admin/merge", post(routes::admin::merge))
+        .route("/admin/archives", get(routes::admin::archives))
+        .route("/admin/backups", get(routes::timelines::list))
+        .route("/admin/servers/{server}", delete(routes::servers::remove))
+        .route("/admin/servers/{server}/drain", put(routes::servers::drain))
+        .route("/admin/servers/{server}/role", put(routes::servers::set_role))
+        .route("/admin/servers/{server}/registration", put(routes::servers::set_registration))
+        .route(
+            "/admin/tie-breakers",
+            get(routes::admin::tie_breakers).put(routes::admin::set_tie_breakers),
+        )
+        .route("/admin/version", get(routes::admin::version).put(routes::admin::finalize))
+        .route(
+            "/admin/allowed-origins",
+            get(routes::admin::origins).put(routes::admin::set_origins),
+        )
+        .route("/admin/keys", get(routes::keys::list))
+        .route("/admin/keys/{key}", put(routes::keys::add).delete(routes::keys::remove))
+        .route("/admin/users", get(routes::users::list))
+        .route(
+            "/admin/users/{user}",
+            get(routes::users::show).put(routes::users::add).delete(routes::users::remove),
+        )
+        .route(
+            "/admin/users/{user}/grants/{pattern}",
+            put(routes::users::grant).delete(routes::users::revoke),
+        )
+        .route(
+            "/admin/users/{user}/password",
+            put(routes::users::set_password).delete(routes::users::remove_password),
+        )
+        .route("/admin/users/{user}/tokens", post(routes::users::add_token))
+        .route("/admin/users/{user}/tokens/{token}", delete(routes::users::remove_token))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .merge(databases)
+        .route_layer(middleware::from_fn(without_parameters))
+        .layer(require(|_| Need::Admin));
+    let managed =
+        listings.merge(monitoring).merge(placement).merge(maintenance).merge(tenants).merge(admin);
+    let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
+    let all = open.merge(managed.merge(query).merge(streams).merge(write));
+    all.layer(middleware::map_response(as_json)).with_state(app)
+}
+
+/// Withholds the answers that depend on knowing every database, if this node may not.
+async fn with_doubt(
+    State(app): State<App>,
+    request: axum::extract::Request,
+    next: middleware::Next,
+) -> Response {
+    let doubtful = match request.uri().path() {
+        "/db" => Some(StatusCode::OK),
+        path if path == "/status" || path.starts_with("/db/") => Some(StatusCode::NOT_FOUND),
+        _ => None,
+    };
+    let response = next.run(request).await;
+    if Some(response.status()) == doubtful && app.is_configuration_frozen().await {
+        return unavailable(CONFIGURATION_FROZEN);
+    }
+    response
+}
+
+/// Refuses query parameters for the administrative routes that have none. Ignoring one such as
+/// `dry_run` would carry out a change that was not meant. The routes of a database check their own.
+async fn without_parameters(request: axum::extract::Request, next: middleware::Next) -> Response {
+    let uri = request.uri();
+    if uri.query().is_some_and(|query| !query.is_empty()) && !uri.path().starts_with("/db/") {
+        let message = "this route takes no query parameters; no changes were made";
+        return error_response(StatusCode::BAD_REQUEST, message);
+    }
+    next.run(request).await
+}
+
+async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -> Response {
+    match tokio::time::timeout(HANDLER_TIMEOUT, next.run(request)).await {
+        Ok(response) => response,
+        Err(_) => error_response(
+            StatusCode::GATEWAY_TIMEOUT,
+            "timed out waiting for the node; a requested change may still take effect",
+        ),
+    }
+}
+
+async fn not_found() -> Response {
+    error_response(
+        StatusCode::NOT_FOUND,
+        concat!(
+            "no such path in release ",
+            env!("CARGO_PKG_VERSION"),
+            "; /openapi.yaml lists its paths, and a newer feature needs an upgrade"
+        ),
+    )
+}
+
+async fn layout(State(app): State<App>, Extension(principal): Extension<Principal>) -> Response {
+    let layout = app.handle.layout();
+    let Some(configuration) = &layout.configuration else {
+        return routes::databases::not_in_cluster();
+    };
+    let visible = principal.visibility(Some(configuration));
+    let mut view = LayoutView::of(configuration, &layout).restricted_to(&visible);
+    if principal.address.is_loopback()
+        && let Some(own) = app.loopback.get()
+        && let Some(server) = view.servers.iter_mut().find(|it| it.name == own.server)
+    {
+        server.client = server.client.or(own.client);
+    }
+    Json(view).into_response()
+}
+
+async fn healthz(State(app): State<App>) -> Response {
+    if app.handle.has_stopped() { unavailable("the node has stopped") } else { healthy() }
+}
