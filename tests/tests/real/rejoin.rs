@@ -71,8 +71,8 @@ fn cluster_survives_a_full_stop_and_restart_in_reverse_order() {
     let before = lab.await_cluster(&nodes);
     assert_eq!(nodes[0].stop(), 0);
     assert_eq!(nodes[1].stop(), 0);
-    // The last node has no quorum to announce its departure to.
-    assert_eq!(nodes[2].stop(), 8, "{}", nodes[2].log());
+    // The last node has no quorum to announce its departure to, but a static server stays a member anyway.
+    assert_eq!(nodes[2].stop(), 0, "{}", nodes[2].log());
     for node in nodes.iter_mut().rev() {
         node.start();
         // Start the nodes one at a time, as an operator would.
