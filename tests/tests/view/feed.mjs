@@ -17,6 +17,8 @@ function follow(url, Source = EventSource) {
 
 if (client === "eventsource") {
   follow(url, EventSource);
+  // This package lets the process exit while it waits to reconnect.
+  setInterval(() => {}, 60_000);
 } else {
   const browser = await chromium.launch({
     executablePath,
