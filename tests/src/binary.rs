@@ -22,6 +22,12 @@ pub fn simulator() -> &'static Path {
     PATH.get_or_init(|| locate("quorate-sim", &["QUORATE_SIM_BIN"]))
 }
 
+/// Builds the example program `name`, and returns its path.
+#[must_use]
+pub fn example(name: &str) -> PathBuf {
+    executable(&cargo_build(&["--workspace", "--example", name]), name)
+}
+
 /// The directory of [`quorate`], with the client library in it. Builds that unless `QUORATE_BIN` is set.
 pub fn client_library() -> &'static Path {
     static BUILT: Once = Once::new();
@@ -128,7 +134,11 @@ fn build(name: &str) -> PathBuf {
     // build. An optimized binary is built for benchmarks, and must not have the features for tests.
     let selection =
         if cfg!(debug_assertions) { &["--workspace"][..] } else { &["--package", name] };
-    let text = cargo_build(&[selection, &["--bin", name]].concat());
+    executable(&cargo_build(&[selection, &["--bin", name]].concat()), name)
+}
+
+/// The path of the executable `name` in Cargo's messages.
+fn executable(text: &str, name: &str) -> PathBuf {
     let messages = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let mut paths = messages.filter(|message| message["target"]["name"] == name);
     let path = paths.find_map(|message| message["executable"].as_str().map(PathBuf::from));

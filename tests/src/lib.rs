@@ -48,7 +48,7 @@ mod watchdog;
 // See the comment in `Cargo.toml`.
 use num_traits as _;
 
-pub use binary::{client_library, quorate, tool_path};
+pub use binary::{client_library, example, quorate, tool_path};
 pub use cli::CheckOutput;
 pub use damage::{Checksum, create_copy, damage_copy, edit_copy};
 pub use demo::*;

@@ -101,6 +101,11 @@ impl Piped {
     /// Sends `line` and returns the next line of standard output that satisfies `is_match`.
     pub fn send_and_await(&mut self, line: &str, is_match: impl Fn(&str) -> bool) -> String {
         self.send(line);
+        self.await_line(is_match)
+    }
+
+    /// Returns the next line of standard output that satisfies `is_match`.
+    pub fn await_line(&mut self, is_match: impl Fn(&str) -> bool) -> String {
         let mut lines = (&mut self.stdout).lines().map_while(Result::ok);
         let answer = lines.find(|line| is_match(line));
         answer.unwrap_or_else(|| panic!("the program did not answer: {}", self.final_errors()))

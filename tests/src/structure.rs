@@ -99,6 +99,20 @@ fn the_lifecycle_names_no_command_of_its_host() {
     }
 }
 
+/// A program that embeds a node keeps control of its process.
+#[test]
+fn a_node_leaves_the_process_to_its_host() {
+    let takes = r"process::(exit|abort)|tokio::signal|\be?print(ln)?!|set_hook|set_global_default";
+    let takes = regex_lite::Regex::new(takes).unwrap();
+    for directory in ["io/src", "server/http/src", "server/service/src"] {
+        for path in sources(&Path::new(ROOT).join(directory)) {
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            assert_eq!(takes.find(code).map(|it| it.as_str()), None, "{}", path.display());
+        }
+    }
+}
+
 /// On macOS, `fsync` leaves the data in the drive's cache. `File::sync_all` and `File::sync_data` flush it.
 #[test]
 fn every_sync_flushes_the_drive_on_macos() {

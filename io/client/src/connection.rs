@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use bytes::BytesMut;
 use quorate_sql::client::{ConnectionId, ToClient, ToServer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::mpsc;
@@ -45,10 +45,15 @@ pub(super) enum ConnectionEvent {
     Closed(ConnectionId, String),
 }
 
+/// Opens a connection to a node in this process.
+pub(super) type Pipe = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
+
 /// Authentication and TLS settings for new connections.
 #[derive(Clone)]
 pub(super) struct ConnectSettings {
     pub(super) token: Option<Arc<str>>,
+    /// Replaces TCP and TLS.
+    pub(super) pipe: Option<Pipe>,
     pub(super) tls: Option<TlsConnector>,
     /// PEM file with the trusted CA certificates. `None` uses the system trust store.
     pub(super) ca_file: Option<Arc<Path>>,
@@ -118,6 +123,10 @@ async fn connect(
     events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), String> {
     let token = settings.token.as_deref().map(str::to_owned);
+    if let Some(pipe) = &settings.pipe {
+        let _ = events.send(ConnectionEvent::Accepted(id)).await;
+        return exchange_messages(id, pipe(), token, outgoing, events).await;
+    }
     let trusted_local =
         settings.trusted_local.as_ref().filter(|(at, _)| *at == to).map(|(_, tls)| tls);
     let Some(tls) = trusted_local.or(settings.tls.as_ref()) else {

@@ -159,7 +159,7 @@ pub use row_stream::RowStream;
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
 pub use transaction::{Transaction, transaction_key};
 
-use connection::ConnectSettings;
+use connection::{ConnectSettings, Pipe};
 use driver::{Driver, DriverRequest, SeedResolver};
 use reach::Reach;
 use url::ConnectionUrl;
@@ -484,9 +484,32 @@ impl Client {
         database: &str,
         shard: Option<&str>,
     ) -> Result<Self, ConnectError> {
+        Self::start(options, None, database, shard).await
+    }
+
+    /// Like [`Client::connect_lazy`], for the node in this process, to which `pipe` opens a connection.
+    /// Programs call `quorate_service::Node::client` instead.
+    #[doc(hidden)]
+    pub async fn in_process(
+        pipe: impl Fn() -> tokio::io::DuplexStream + Send + Sync + 'static,
+        token: String,
+        database: &str,
+    ) -> Result<Self, ConnectError> {
+        // The state machine needs an address, and no server has port 0.
+        let options = Options::new(vec![("127.0.0.1".to_owned(), 0)]);
+        let options = Options { token: Some(token), strategy: Strategy::Sticky, ..options };
+        Self::start(options, Some(Arc::new(pipe)), database, None).await
+    }
+
+    async fn start(
+        options: Options,
+        pipe: Option<Pipe>,
+        database: &str,
+        shard: Option<&str>,
+    ) -> Result<Self, ConnectError> {
         let names = resolve(&options.servers).await?;
         let tls = if options.tls { Some(tls::connector(options.tls_ca.as_deref())?) } else { None };
-        let reach = Reach::of(&options);
+        let reach = if pipe.is_some() { Reach::InProcess } else { Reach::of(&options) };
         reach.check_seeds(&names)?;
         let resolver = SeedResolver::new(options.servers, options.known_layout);
         let config = ClientConfig {
@@ -501,6 +524,7 @@ impl Client {
         let trusted_local = trusted_local.map(|at| Ok((at, tls::unverified_connector()?)));
         let settings = ConnectSettings {
             token: options.token.map(Into::into),
+            pipe,
             tls,
             ca_file: options.tls_ca.map(Into::into),
             trusted_local: trusted_local.transpose()?,

@@ -25,6 +25,8 @@ pub(super) enum Reach {
     LocalToken,
     /// None, for lack of TLS.
     Unencrypted,
+    /// None, nor another on this host, because the client uses the node in its process.
+    InProcess,
 }
 
 impl Reach {
@@ -49,7 +51,8 @@ impl Reach {
     ) -> Result<(), &'static str> {
         match self {
             Self::All => Ok(()),
-            Self::Named if named.contains_key(&address) => Ok(()),
+            Self::Named | Self::InProcess if named.contains_key(&address) => Ok(()),
+            Self::InProcess => Err("not tried, because the client uses the node in its process"),
             _ if is_on_this_host(address) => Ok(()),
             Self::Named | Self::LocalToken => Err(ADMIN),
             Self::Unencrypted => Err(PLAINTEXT),

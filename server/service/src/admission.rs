@@ -22,6 +22,8 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, Sleep};
 
+use crate::Error;
+
 /// The value of `Retry-After` in the response to a refused request.
 pub(crate) const RETRY_AFTER_SECONDS: u64 = 1;
 /// While memory is short, a request must arrive within this time, plus that for its size at
@@ -36,6 +38,7 @@ const UNMETERED_BYTES_MAX: usize = 4 * TINY_BYTES_MAX;
 /// Limits one read, because its bytes are counted only afterwards.
 const READ_BYTES_MAX: usize = 32 * 1024;
 const DEFAULT_SIZE_MEGABYTES: u16 = 256;
+const SIZE_MEGABYTES_MAX: u16 = 480;
 
 static BYTES_MAX: AtomicUsize = AtomicUsize::new(DEFAULT_SIZE_MEGABYTES as usize * 1_000_000);
 static BUDGET: OnceLock<MemoryBudget> = OnceLock::new();
@@ -43,22 +46,28 @@ static BUDGET: OnceLock<MemoryBudget> = OnceLock::new();
 static OVERDRAFT: Semaphore = Semaphore::const_new(1);
 
 /// The flags that limit the size and memory of requests.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[command(next_help_heading = "Size limits")]
+#[non_exhaustive]
 pub struct RequestSizeArgs {
     /// Maximum size of one SQL request with its parameters, in megabytes
     /// [default: 256, or 1/32 of the available memory if that is less]
     #[arg(long, env = "QUORATE_MAX_REQUEST_SIZE", value_name = "MB",
-        value_parser = clap::value_parser!(u16).range(1..=480))]
-    max_request_size: Option<u16>,
+        value_parser = clap::value_parser!(u16).range(1..=i64::from(SIZE_MEGABYTES_MAX)))]
+    pub max_request_size: Option<u16>,
     /// Memory for all SQL requests in progress, in megabytes; further ones get a retryable error
     /// [default: 256, or a sixteenth of the available memory if that is less]
     #[arg(long, env = "QUORATE_REQUEST_MEMORY", value_name = "MB",
           value_parser = clap::value_parser!(u16).range(1..))]
-    request_memory: Option<u16>,
+    pub request_memory: Option<u16>,
 }
 
 impl RequestSizeArgs {
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        Error::unless_within("--max-request-size", self.max_request_size, 1..=SIZE_MEGABYTES_MAX)?;
+        Error::unless_within("--request-memory", self.request_memory, 1..=u16::MAX)
+    }
+
     /// Sets the limits for this process. Call before [`budget`] and before serving requests.
     pub fn apply(&self) {
         let bytes_in = |megabytes: u16| usize::from(megabytes).saturating_mul(1_000_000);

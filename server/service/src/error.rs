@@ -1,5 +1,8 @@
 //! Why a node or a proxy has not started, or has stopped.
 
+use std::fmt::Debug;
+use std::ops::RangeInclusive;
+
 /// Why a node has not started, has stopped, or has refused a call. Each message says what to do.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -25,6 +28,20 @@ pub enum Error {
 }
 
 impl Error {
+    /// Fails if the setting `flag` has a value outside `range`.
+    pub(crate) fn unless_within<T: PartialOrd + Debug>(
+        flag: &str,
+        value: Option<T>,
+        range: RangeInclusive<T>,
+    ) -> Result<(), Self> {
+        match value {
+            Some(value) if !range.contains(&value) => {
+                Err(Self::Settings(format!("{flag}: {value:?} is not in {range:?}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn refused(error: impl ToString) -> Self {
         Self::Refused(error.to_string())
     }

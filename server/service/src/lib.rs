@@ -1,5 +1,18 @@
 //! A running node: its listeners, protocols and access rules. It knows nothing of commands, terminals or
-//! signals.
+//! signals, so a program can embed it. It installs no logger or allocator, and never exits the process.
+//!
+//! ```
+//! use quorate_service::{Node, Settings};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let node = Node::start(Settings::standalone()).await?;
+//! let client = node.client("test").await?;
+//! assert_eq!(client.fetch_one::<(i64,)>("SELECT 6 * 7", ()).await?, (42,));
+//! node.stop().await?;
+//! # Ok(())
+//! # }
+//! ```
 #![forbid(unsafe_code)]
 
 mod counted;
@@ -46,5 +59,14 @@ pub mod shutdown;
 #[doc(hidden)]
 pub mod timeouts;
 
+pub use quorate_client as client;
+pub use quorate_io::config::{PublicAddress, Secret};
+
 pub use self::error::Error;
-pub use self::node::{Node, Settings};
+#[doc(inline)]
+pub use self::{
+    admission::RequestSizeArgs,
+    listener::Listen,
+    node::{BackupArgs, LocalReadArgs, Membership, Node, Role, Settings, Strategy},
+    timeouts::{ClientTimeouts, NodeTimeouts},
+};

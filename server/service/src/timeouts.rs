@@ -5,6 +5,8 @@ use std::time::Duration;
 use clap::Args;
 use quorate_core::shard::ShardLimits;
 
+use crate::Error;
+
 const HEADING: &str = "Time limits, in seconds";
 const REQUEST_DEFAULT: Duration = Duration::from_secs(10);
 const SHUTDOWN_DELAY_DEFAULT: Duration = Duration::from_millis(250);
@@ -16,17 +18,18 @@ const SECONDS_MIN: f64 = 0.1;
 
 /// The limits that a node or proxy applies to its own clients.
 #[derive(Args, Clone, Copy, Default, Debug)]
+#[non_exhaustive]
 pub struct ClientTimeouts {
     /// How long an HTTP or libSQL request may wait for the write lock, an owner or a quorum. A
     /// statement that is running is not affected [default: 10]
     #[arg(long, env = "QUORATE_REQUEST_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
-    request_timeout: Option<Duration>,
+    pub request_timeout: Option<Duration>,
     /// How long a graceful shutdown keeps serving after /readyz has started to fail, so that load
     /// balancers notice [default: 0.25]
     #[arg(long, env = "QUORATE_SHUTDOWN_DELAY", value_name = "SECONDS",
         value_parser = delay_seconds, help_heading = HEADING)]
-    shutdown_delay: Option<Duration>,
+    pub shutdown_delay: Option<Duration>,
 }
 
 impl ClientTimeouts {
@@ -47,35 +50,53 @@ impl ClientTimeouts {
 }
 
 /// The limits of a node, which also apply to the requests that other nodes forward to it.
-#[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct NodeTimeouts {
+#[derive(Args, Clone, Copy, Default, Debug)]
+#[non_exhaustive]
+pub struct NodeTimeouts {
     #[command(flatten)]
-    pub(crate) client: ClientTimeouts,
+    pub client: ClientTimeouts,
     /// How long the statements of one request may run [default: 3600]
     #[arg(long, env = "QUORATE_STATEMENT_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
-    statement_timeout: Option<Duration>,
+    pub statement_timeout: Option<Duration>,
     /// How long a transaction may stay open [default: 3600]
     #[arg(long, env = "QUORATE_TRANSACTION_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
-    transaction_timeout: Option<Duration>,
+    pub transaction_timeout: Option<Duration>,
     /// How long a transaction may hold the write lock while it is idle and another writer waits
     /// [default: 5, or 60 while the client library shows that its process is running]
     #[arg(long, env = "QUORATE_IDLE_LOCK_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
-    idle_lock_timeout: Option<Duration>,
+    pub idle_lock_timeout: Option<Duration>,
     /// How long a transaction may be idle if no other writer waits for it [default: 300]
     #[arg(long, env = "QUORATE_IDLE_TRANSACTION_TIMEOUT", value_name = "SECONDS",
         value_parser = seconds, help_heading = HEADING)]
-    idle_transaction_timeout: Option<Duration>,
+    pub idle_transaction_timeout: Option<Duration>,
     /// How often each copy is checked and compared with the others in the background
     /// [default: 86400]
     #[arg(long, env = "QUORATE_SCRUB_INTERVAL", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
-    scrub_interval: Option<Duration>,
+    pub scrub_interval: Option<Duration>,
 }
 
 impl NodeTimeouts {
+    pub(crate) fn check(self) -> Result<(), Error> {
+        let check = |flag, value: Option<Duration>, range| {
+            Error::unless_within(flag, value.map(|it| it.as_secs_f64()), range)
+        };
+        for (flag, value) in [
+            ("--request-timeout", self.client.request_timeout),
+            ("--statement-timeout", self.statement_timeout),
+            ("--transaction-timeout", self.transaction_timeout),
+            ("--idle-lock-timeout", self.idle_lock_timeout),
+            ("--idle-transaction-timeout", self.idle_transaction_timeout),
+            ("--scrub-interval", self.scrub_interval),
+        ] {
+            check(flag, value, SECONDS_MIN..=SECONDS_MAX)?;
+        }
+        check("--shutdown-delay", self.client.shutdown_delay, 0.0..=SHUTDOWN_DELAY_SECONDS_MAX)
+    }
+
     /// The default shard limits with these timeouts.
     pub(crate) fn shard_limits(self) -> ShardLimits {
         let defaults = ShardLimits::default();

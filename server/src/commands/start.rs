@@ -1,10 +1,12 @@
 //! `quorate start`: gives a node the process, with its user, log and signals.
 
 use std::fs;
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use clap::Args;
@@ -25,6 +27,7 @@ const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[command(after_help = "\
 Examples:
   quorate start --data a       try it out: your nodes on this machine find each other over loopback
+  quorate start --standalone   a throwaway node for tests, which prints its URLs
 
 Across machines, create a cluster password once and copy the file to each of them:
   (umask 077; head -c 32 /dev/urandom | base64 > password)
@@ -55,7 +58,26 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     crate::cli::check_variables("start")?;
     raise_open_files();
     quorate_io::Allocator::limit_retention();
-    Ok(Node::run(&args.settings, handle_signals)?)
+    let (failed, failure) = mpsc::channel();
+    Node::run(&args.settings, |node| {
+        if let Some(database) = args.settings.standalone_database() {
+            tokio::spawn(print_urls(node.clone(), database.to_owned(), failed));
+        }
+        handle_signals(node)
+    })?;
+    failure.try_recv().map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Creates the database of a standalone node and prints its URLs, or else stops the node.
+async fn print_urls(node: Node, database: String, failed: mpsc::Sender<Error>) {
+    if let Err(error) = node.create_database(&database).await {
+        let _ = failed.send(error);
+        return node.begin_stop();
+    }
+    let urls = [node.url(&database), node.http_url(&database)];
+    let lines = String::from_iter(urls.into_iter().flatten().map(|url| url + "\n"));
+    // One write, so that a caller who closes the pipe after the first line does no harm.
+    let _ = std::io::stdout().write_all(lines.as_bytes());
 }
 
 /// The first SIGTERM or SIGINT starts a graceful shutdown, and the second exits immediately.
@@ -67,7 +89,7 @@ fn handle_signals(node: Node) -> Result<(), Error> {
     };
     let stop = move || {
         warn!("second signal received; stopping without a graceful shutdown");
-        killed.remove_info_file();
+        killed.clean_up_before_exit();
     };
     signals::on_hangup(move || node.reload_certificate())?;
     signals::listen(leave, stop, "a second signal interrupted the graceful shutdown")

@@ -40,6 +40,7 @@ mod discovery;
 mod disks;
 mod driver_urls;
 mod dumps;
+mod embedded;
 mod examples;
 mod expected_size;
 mod export;

@@ -5,7 +5,7 @@ use std::env;
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{OnceLock, PoisonError, RwLock};
 
 use quorate_core::engine::Fault;
 use quorate_core::space::DiskSpace;
@@ -21,9 +21,9 @@ const ADVICE: &str =
 const TEMP_ADVICE: &str = "the server's temporary directory is nearly full, although its data \
     directory may have room. Enlarge it, or start the server with another TMPDIR";
 
-/// The temporary directory, and the data directory of the first node in this process. Other nodes
-/// in the process are assumed to share its disk.
-static DIRECTORIES: OnceLock<(PathBuf, CopyFiles)> = OnceLock::new();
+static TEMPORARY: OnceLock<PathBuf> = OnceLock::new();
+/// The data directories of this process's nodes, which are assumed to share a disk.
+static DATA: RwLock<Vec<PathBuf>> = RwLock::new(Vec::new());
 
 /// Ensures that a temporary directory exists. Call before SQLite is used.
 ///
@@ -31,7 +31,14 @@ static DIRECTORIES: OnceLock<(PathBuf, CopyFiles)> = OnceLock::new();
 /// the system's directory is preferred, because filling it does not block this node's logs. Statements
 /// leave a reserve there, for the logs if both are on one disk, and otherwise for other programs.
 pub(crate) fn ensure(data: &Path) {
-    DIRECTORIES.get_or_init(|| {
+    let mut known = DATA.write().unwrap_or_else(PoisonError::into_inner);
+    // A standalone node removes its directory when it stops.
+    known.retain(|directory| directory.exists());
+    if !known.iter().any(|directory| directory == data) {
+        known.push(data.to_owned());
+    }
+    drop(known);
+    TEMPORARY.get_or_init(|| {
         // Search in the same order as SQLite.
         let from_env = ["SQLITE_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os);
         let defaults = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(PathBuf::from);
@@ -40,7 +47,7 @@ pub(crate) fn ensure(data: &Path) {
         if let Err(error) = temp::limit_writes(space_shortage) {
             warn!(error, "cannot limit SQLite temporary files; large statements may fill the disk");
         }
-        (dir, CopyFiles::new(data))
+        dir
     });
 }
 
@@ -67,7 +74,8 @@ pub(crate) fn data_space_shortage(bytes: u64) -> Option<String> {
 
 /// Measures the disk of the data directory. `None` if no node runs in this process.
 pub(crate) fn data_disk() -> Option<DiskSpace> {
-    DIRECTORIES.get()?.1.disk_space()
+    let known = DATA.read().unwrap_or_else(PoisonError::into_inner);
+    known.iter().find_map(|data| CopyFiles::new(data).disk_space())
 }
 
 /// Returns a reason if further writes of this kind would use the space reserved for the node's logs.
@@ -80,9 +88,11 @@ fn space_shortage(kind: temp::WriteKind) -> Option<String> {
             Some(format!("not enough disk space for the transaction: {ADVICE}"))
         }
         temp::WriteKind::Temporary => {
-            let (dir, files) = DIRECTORIES.get()?;
+            let dir = TEMPORARY.get()?;
             check_disk_space(dir, 1).err().filter(|fault| matches!(fault, Fault::Full(_)))?;
-            let advice = if files.shares_disk_with_logs(dir) { ADVICE } else { TEMP_ADVICE };
+            let data = DATA.read().unwrap_or_else(PoisonError::into_inner);
+            let is_shared = data.iter().any(|data| CopyFiles::new(data).shares_disk_with_logs(dir));
+            let advice = if is_shared { ADVICE } else { TEMP_ADVICE };
             Some(format!("not enough disk space for the statement's temporary files: {advice}"))
         }
     }

@@ -45,6 +45,10 @@ impl AdminToken {
         fs::rename(&temporary, path(data))
     }
 
+    pub(crate) fn expose(&self) -> &str {
+        &self.0
+    }
+
     /// The hash by which other members on this host recognize the token.
     pub(crate) fn hash(&self) -> TokenHash {
         hash(&self.0)

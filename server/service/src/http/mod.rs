@@ -100,7 +100,7 @@ pub(crate) struct AppState {
     pub(crate) shutdown: Shutdown,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
-    rules: DatabaseRules,
+    pub(crate) rules: DatabaseRules,
     subscribers: Arc<Subscribers>,
     layout_feed: LayoutFeed,
     timeline: Timeline,

@@ -9,7 +9,7 @@ use tokio::net::TcpSocket;
 
 /// The value of `--http` or `--client`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Listen {
+pub enum Listen {
     /// Do not open this port at all.
     Off,
     /// Listen on this loopback port.

@@ -14,8 +14,9 @@ use futures_util::FutureExt as _;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
+pub use self::address::Listen;
 pub use self::address::ListenAddress;
-pub(crate) use self::address::{Listen, is_localhost, local_address};
+pub(crate) use self::address::{is_localhost, local_address};
 pub(crate) use self::slots::Slot;
 use self::slots::Slots;
 use crate::Error;

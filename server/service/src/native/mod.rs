@@ -11,8 +11,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use self::connection::ConnectionError;
@@ -59,6 +61,30 @@ pub(crate) async fn serve(
     let stop = connection::wait_for_shutdown(&mut stopping);
     let open = listener.serve_each(CLIENTS_MAX, stop, connection).await;
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, open.ended()).await;
+}
+
+/// Like [`serve`], for the clients in this process, whose connections arrive through `pipes`.
+pub(crate) async fn serve_in_process(
+    mut pipes: mpsc::UnboundedReceiver<DuplexStream>,
+    app: App,
+    stop_rx: watch::Receiver<bool>,
+) {
+    let (mut stopping, mut open, mut layouts) = (stop_rx.clone(), JoinSet::new(), None);
+    loop {
+        tokio::select! {
+            Some(pipe) = pipes.recv() => {
+                let loopback = app.loopback.get().cloned().unwrap_or_default();
+                let spawn = || layouts::spawn_publisher(app.handle.clone(), loopback);
+                let layouts = layouts.get_or_insert_with(spawn).clone();
+                let peer = Peer::new(([127, 0, 0, 1], 0).into(), None);
+                open.spawn(connection::serve(app.clone(), pipe, peer, layouts, stop_rx.clone()));
+            }
+            Some(_) = open.join_next() => {}
+            () = connection::wait_for_shutdown(&mut stopping) => break,
+        }
+    }
+    let drain = async { while open.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
 }
 
 async fn client(

@@ -16,14 +16,15 @@ const REREAD_INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 const DURATION_MIN: Duration = Duration::from_millis(50);
 
 /// Flags for continuous backup.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Default, Debug)]
 #[command(next_help_heading = "Continuous backup")]
-pub(super) struct BackupArgs {
+#[non_exhaustive]
+pub struct BackupArgs {
     /// Back up all databases continuously to s3://BUCKET/PREFIX or to a directory that all nodes
     /// share. Pass the same location to every node. S3 is configured by the AWS_* variables
     // Parsed later, because clap's errors would repeat credentials in the value.
     #[arg(long, env = "QUORATE_BACKUP_TO", value_name = "URL", hide_env_values = true)]
-    pub(super) backup_to: Option<String>,
+    pub backup_to: Option<String>,
     /// Encrypt the backup to this age public key (age1...). May be repeated. Nodes need no private
     /// key. A cluster keeps the keys that it has first taken from this flag; change them with
     /// `quorate backups recipients`
@@ -34,26 +35,26 @@ pub(super) struct BackupArgs {
         value_delimiter = ',',
         hide_env_values = true
     )]
-    backup_recipient: Vec<String>,
+    pub backup_recipient: Vec<String>,
     /// How often new writes are uploaded [default: 1s]
     #[arg(long, env = "QUORATE_BACKUP_INTERVAL", value_name = "DURATION", value_parser = duration)]
-    backup_interval: Option<Duration>,
+    pub backup_interval: Option<Duration>,
     /// How often a full snapshot of each changed database is uploaded [default: 6h]
     #[arg(long, env = "QUORATE_BACKUP_SNAPSHOT_INTERVAL", value_name = "DURATION",
         value_parser = duration)]
-    backup_snapshot_interval: Option<Duration>,
+    pub backup_snapshot_interval: Option<Duration>,
     /// How far back every point in time stays restorable [default: 7d]
     #[arg(long, env = "QUORATE_BACKUP_RETENTION", value_name = "DURATION", value_parser = duration)]
-    backup_retention: Option<Duration>,
+    pub backup_retention: Option<Duration>,
     /// How often another server checks that each database's backup can be read. Databases that are
     /// not written take turns [default: 30s]
     #[arg(long, env = "QUORATE_BACKUP_AUDIT_INTERVAL", value_name = "DURATION",
         value_parser = duration)]
-    backup_audit_interval: Option<Duration>,
+    pub backup_audit_interval: Option<Duration>,
     /// How often audits download an object again that they have found intact [default: 14d]
     #[arg(long, env = "QUORATE_BACKUP_REREAD_INTERVAL", value_name = "DURATION",
         value_parser = duration)]
-    backup_reread_interval: Option<Duration>,
+    pub backup_reread_interval: Option<Duration>,
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
@@ -67,13 +68,21 @@ impl BackupArgs {
     /// # Errors
     /// [`Error::Settings`] if the flags are invalid.
     pub(super) fn prepare(&self) -> Result<Option<(BackupSettings, BackupStore)>, Error> {
+        let durations = [
+            self.backup_interval,
+            self.backup_snapshot_interval,
+            self.backup_retention,
+            self.backup_audit_interval,
+            self.backup_reread_interval,
+        ];
+        let shortest = durations.into_iter().flatten().min();
+        if shortest.is_some_and(|shortest| shortest < DURATION_MIN) {
+            return Err(Error::settings(
+                "the durations of the --backup flags must be at least 50ms",
+            ));
+        }
         let Some(location) = &self.backup_to else {
-            let tuning = self.backup_interval.or(self.backup_snapshot_interval);
-            let tuning = tuning
-                .or(self.backup_retention)
-                .or(self.backup_audit_interval)
-                .or(self.backup_reread_interval);
-            return match tuning.is_some() || !self.backup_recipient.is_empty() {
+            return match shortest.is_some() || !self.backup_recipient.is_empty() {
                 true => Err(Error::settings("the other --backup flags require --backup-to")),
                 false => Ok(None),
             };

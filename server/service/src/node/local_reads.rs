@@ -7,14 +7,16 @@ use quorate_io::runtime::LocalGrant;
 
 use crate::Error;
 
-#[derive(Args, Debug)]
+/// The flags for local reads.
+#[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Local reads")]
-pub(super) struct LocalReadArgs {
+#[non_exhaustive]
+pub struct LocalReadArgs {
     /// Let the members of a Unix group read this node's copy of a database in their own processes,
     /// without a token. Repeat it for more databases
     #[arg(long, env = "QUORATE_LOCAL_READS", value_name = "DATABASE:GROUP", value_delimiter = ',',
         value_parser = parse_grant)]
-    local_reads: Vec<(String, String)>,
+    pub local_reads: Vec<(String, String)>,
     /// Where applications find the databases of --local-reads
     #[arg(
         long,
@@ -22,13 +24,18 @@ pub(super) struct LocalReadArgs {
         value_name = "DIR",
         default_value = "/run/quorate"
     )]
-    local_reads_dir: PathBuf,
+    pub local_reads_dir: PathBuf,
 }
 
 impl LocalReadArgs {
     pub(super) fn grants(&self) -> Result<Vec<LocalGrant>, Error> {
         let mut grants: Vec<LocalGrant> = Vec::new();
         for (database, group) in self.local_reads.iter().cloned() {
+            if !is_directory_name(&database) {
+                return Err(Error::Settings(format!(
+                    "--local-reads: invalid database '{database}'"
+                )));
+            }
             if grants.iter().any(|grant| grant.database == database) {
                 return Err(Error::Settings(format!(
                     "--local-reads names '{database}' twice; a database can have only one group"
@@ -40,10 +47,15 @@ impl LocalReadArgs {
     }
 }
 
+fn is_directory_name(name: &str) -> bool {
+    !name.is_empty() && !name.starts_with('.') && !name.contains('/')
+}
+
 fn parse_grant(text: &str) -> Result<(String, String), &'static str> {
-    let is_name = |name: &str| !name.is_empty() && !name.starts_with('.') && !name.contains('/');
     match text.split_once(':') {
-        Some((database, group)) if is_name(database) => Ok((database.to_owned(), group.to_owned())),
+        Some((database, group)) if is_directory_name(database) => {
+            Ok((database.to_owned(), group.to_owned()))
+        }
         _ => Err("expected a database and a Unix group, such as app:www-data"),
     }
 }

@@ -14,7 +14,10 @@ use crate::Error;
 
 /// Whether the operator gave no password, no configuration file and no bind address.
 pub(super) fn applies(args: &Settings) -> bool {
-    args.password_file.is_none() && args.config.is_none() && args.bind.is_none()
+    args.password.is_none()
+        && args.password_file.is_none()
+        && args.config.is_none()
+        && args.bind.is_none()
 }
 
 /// Refuses `--join` and `--discover` unless they lead only to loopback addresses.

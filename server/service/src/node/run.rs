@@ -1,8 +1,8 @@
 //! Runs a node on its threads until it stops, through all of its identities.
 
 use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_core::configuration::MAIN;
@@ -14,15 +14,18 @@ use quorate_io::runtime;
 use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
 use quorate_io::snapshot::{Archive, CopyFiles};
 use tokio::runtime::Builder;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tracing::{error, info, warn};
 
 use super::ports::SavedPorts;
 use super::setup::StartupConfig;
-use super::{Node, Settings, directory, loopback, replaced, setup, successor};
+use super::{
+    Node, Progress, Settings, Shared, directory, loopback, replaced, setup, standalone, successor,
+};
 use crate::Error;
+use crate::admission::RequestSizeArgs;
 use crate::api::admin::ArchiveView;
 use crate::api::node_info::{NodeInfo, NodeInfoFile};
 use crate::auth::admin_token::AdminToken;
@@ -51,17 +54,56 @@ async fn leave_when_drained(app: App) {
     let _ = app.handle.command(Command::Stop).await;
 }
 
-/// Called once the node has its directory and its ports.
-pub(super) trait Prepared: FnOnce(Node) -> Result<(), Error> {}
-
-impl<F: FnOnce(Node) -> Result<(), Error>> Prepared for F {}
+/// The program that runs a node.
+struct Host<'a, F> {
+    /// Called once the node has its directory and its ports.
+    prepared: F,
+    progress: &'a watch::Sender<Progress>,
+    /// The data directory, if it is temporary.
+    temporary: Option<PathBuf>,
+}
 
 /// Starts a node and returns when it has stopped.
-pub(super) fn run(args: &Settings, prepared: impl Prepared) -> Result<(), Error> {
-    args.request_size.apply();
-    if let Some(megabytes) = args.sql_memory {
-        quorate_io::tenant::set_sql_memory_limit(u64::from(megabytes) * 1_000_000);
+pub(super) fn run(
+    settings: &Settings,
+    prepared: impl FnOnce(Node) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut settings = settings.clone();
+    settings.check()?;
+    let directory = if settings.standalone { standalone::isolate(&mut settings)? } else { None };
+    set_process_limits(&settings)?;
+    let progress = &watch::Sender::new(Progress::Starting);
+    let temporary = directory.as_ref().map(|it| it.path().to_owned());
+    let result = on_runtimes(&settings, Host { prepared, progress, temporary });
+    drop(directory);
+    progress.send_replace(Progress::Ended(result.clone()));
+    result
+}
+
+/// Sets the limits that all nodes of a process share.
+fn set_process_limits(settings: &Settings) -> Result<(), Error> {
+    static FIRST: OnceLock<(RequestSizeArgs, Option<u32>)> = OnceLock::new();
+    let own = (settings.request_size, settings.sql_memory);
+    let first = FIRST.get_or_init(|| {
+        settings.request_size.apply();
+        if let Some(megabytes) = settings.sql_memory {
+            quorate_io::tenant::set_sql_memory_limit(u64::from(megabytes) * 1_000_000);
+        }
+        own
+    });
+    if *first != own {
+        return Err(Error::settings(
+            "--sql-memory, --max-request-size and --request-memory apply to the whole process; give \
+             every node of the process the same values",
+        ));
     }
+    Ok(())
+}
+
+fn on_runtimes(
+    args: &Settings,
+    host: Host<'_, impl FnOnce(Node) -> Result<(), Error>>,
+) -> Result<(), Error> {
     // Peer links and timers have this thread to themselves, so that no number of clients can delay
     // a heartbeat. Short reads run on the clients' threads, so there is one for each core.
     let peers = build_runtime(&mut Builder::new_current_thread())?;
@@ -71,7 +113,7 @@ pub(super) fn run(args: &Settings, prepared: impl Prepared) -> Result<(), Error>
     let result = peers.block_on(async {
         // Start the first blocking thread of each runtime while that is certainly possible.
         let _ = tokio::join!(peers.spawn_blocking(|| ()), clients.spawn_blocking(|| ()));
-        node(args, clients.handle(), prepared).await
+        node(args, clients.handle(), host).await
     });
     // Do not wait for background file work, which can take hours and is redone at the next start.
     clients.shutdown_background();
@@ -94,7 +136,7 @@ fn build_runtime(builder: &mut Builder) -> Result<tokio::runtime::Runtime, Error
 async fn node(
     args: &Settings,
     clients: &tokio::runtime::Handle,
-    prepared: impl Prepared,
+    host: Host<'_, impl FnOnce(Node) -> Result<(), Error>>,
 ) -> Result<(), Error> {
     let mut config = setup::prepare(args)?;
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
@@ -116,7 +158,7 @@ async fn node(
     let certificate = tls;
     let tls = certificate.as_ref().map(Tls::acceptor).transpose()?;
     let listeners = Listeners { handle, http_listener, client_listener, tls, certificate, clients };
-    let result = run_identities(config, dir, (&data, &info_file), listeners, inbox, prepared).await;
+    let result = run_identities(config, dir, (&data, &info_file), listeners, inbox, host).await;
     // After an error, the file may not have been removed yet.
     info_file.remove();
     result
@@ -142,7 +184,7 @@ async fn run_identities(
     (data, file): (&Path, &Arc<NodeInfoFile>),
     listeners: Listeners<'_>,
     mut inbox: Inbox,
-    prepared: impl Prepared,
+    host: Host<'_, impl FnOnce(Node) -> Result<(), Error>>,
 ) -> Result<(), Error> {
     let Listeners { handle, mut http_listener, mut client_listener, tls, certificate, clients } =
         listeners;
@@ -167,7 +209,19 @@ async fn run_identities(
         certificate.clone(),
     )
     .map_err(Error::refused)?;
-    prepared(Node { app: app.clone(), info_file: Arc::clone(file), tls: certificate.clone() })?;
+    let (pipes, piped) = mpsc::unbounded_channel();
+    let mut piped = Some(piped);
+    (host.prepared)(Node(Arc::new(Shared {
+        app: app.clone(),
+        info_file: Arc::clone(file),
+        tls: certificate.clone(),
+        token: token.clone(),
+        http,
+        client,
+        pipes,
+        progress: host.progress.subscribe(),
+        temporary: host.temporary,
+    })))?;
     let own_defaults = app.own_defaults.get_or_init(|| config.own_defaults.clone());
     tokio::spawn(own_defaults.clone().log_when_joined(app.handle.clone()));
     if let Some(location) = &config.backup_location {
@@ -214,6 +268,11 @@ async fn run_identities(
             let serve = native::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone());
             servers.spawn_on(serve, clients);
         }
+        if let Some(piped) = piped.take() {
+            let serve = native::serve_in_process(piped, app.clone(), stop_rx.clone());
+            servers.spawn_on(serve, clients);
+        }
+        host.progress.send_replace(Progress::Serving);
         let RunOutcome { reason, name, dir: released } = runtime.run(&mut inbox).await;
         dir = released;
         if let StopReason::Recovered { snapshot } = &reason {

@@ -1,27 +1,38 @@
 //! The settings of a node. Their comments are also the help of `quorate start`.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
-use clap::{Args, ValueEnum};
+use clap::{Args, FromArgMatches as _, ValueEnum};
 use quorate_core::configuration;
 use quorate_core::configuration::{Registration, Rejection, check_server_name};
 use quorate_core::node::JoinOptions;
-use quorate_io::config::PublicAddress;
+use quorate_io::config::{PublicAddress, Secret};
 use quorate_io::runtime::RESULT_BYTES_DEFAULT;
 
 use super::backup::BackupArgs;
 use super::local_reads::LocalReadArgs;
+use crate::Error;
 use crate::admission::RequestSizeArgs;
 use crate::listener::{Listen, local_address};
 use crate::timeouts::NodeTimeouts;
 
 /// The default data directory of `quorate start`.
 pub const DATA_DEFAULT: &str = "./quorate-data";
+const SQL_MEMORY_MIN: u32 = 16;
+const MEGABYTES: RangeInclusive<u64> = 1..=1_000_000_000;
+const COPY_RATES: RangeInclusive<u64> = 1..=1_000_000;
 
-/// The settings of a node.
-#[derive(Args, Debug)]
+/// The settings of a node. Begin with [`Settings::new`] or [`Settings::standalone`].
+///
+/// Each field is the flag of `quorate start` with the same name, and messages name that flag. A program
+/// that uses `clap` can offer all of these flags with `#[command(flatten)]`.
+#[derive(Args, Clone, Debug)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
 pub struct Settings {
     /// Data directory, created if missing. If root starts the node on another user's directory, the
     /// node switches to that user, who must be able to read the files named by the other flags
@@ -32,161 +43,212 @@ pub struct Settings {
     /// on loopback or a port other than 2434]
     #[arg(long, env = "QUORATE_NAME")]
     #[arg(help_heading = "Cluster")]
-    pub(super) name: Option<String>,
+    pub name: Option<String>,
     /// A file whose first line is the cluster password, the same on every node. A password
     /// in the second line is accepted too. Without this flag, --config or --bind, only nodes on this machine
     /// can join [default: the password in --config, or else one generated in ~/.quorate/password]
     #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
     #[arg(help_heading = "Cluster")]
-    pub(super) password_file: Option<PathBuf>,
+    pub password_file: Option<PathBuf>,
+    /// The cluster password, instead of `password_file`. It has no flag, because other users can read a
+    /// process's arguments.
+    #[arg(skip)]
+    pub password: Option<Secret>,
     /// Nodes to join, instead of using multicast. The list may include this node, so all nodes can
     /// be started with the same one. Names that do not resolve yet are retried
     #[arg(long, env = "QUORATE_JOIN", value_name = "HOST[:PORT],...", value_delimiter = ',')]
     #[arg(help_heading = "Cluster")]
-    pub(super) join: Vec<String>,
+    pub join: Vec<String>,
     /// Refuse to create the first database until N servers have been members at the same time. On
     /// a node that joins, it delays only readiness, so pass it to all initial nodes [default: a
     /// majority of the servers that --join, --discover or --config lists; with multicast, 1]
     #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
     #[arg(help_heading = "Cluster")]
-    pub(super) expect: Option<u32>,
+    pub expect: Option<u32>,
     /// Find nodes through a provider, instead of using multicast: `dns:NAME[:PORT]`, `srv:NAME`,
     /// `aws:region=REGION,tag-key=KEY,tag-value=VALUE` or `k8s:service-name=NAME,namespace=NS`.
     /// May be repeated
     // Parsed later, because clap's errors would repeat credentials in the value.
     #[arg(long, env = "QUORATE_DISCOVER", value_name = "PROVIDER", hide_env_values = true)]
     #[arg(help_heading = "Cluster")]
-    pub(super) discover: Vec<String>,
+    pub discover: Vec<String>,
     /// Cluster group name; only nodes of the same group form a cluster [default: quorate]
     #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
     #[arg(help_heading = "Cluster")]
-    pub(super) group: Option<String>,
+    pub group: Option<String>,
+    /// Run a throwaway node for tests. It looks for no other node and admits none, takes free ports,
+    /// creates the database `test` or --default-database, and prints its URLs. Without --data, its data
+    /// is deleted when it stops
+    #[arg(long, env = "QUORATE_STANDALONE", value_parser = BoolishValueParser::new())]
+    #[arg(help_heading = "Cluster")]
+    pub standalone: bool,
     /// HTTP listen address: HOST:PORT with an IP address, a name or an interface; :PORT for all IPv4
     /// and IPv6 addresses; PORT for 127.0.0.1; or `off`. An explicit port must be free [default:
     /// 127.0.0.1:2480 or the next free port, kept across restarts]
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) http: Option<Listen>,
+    pub http: Option<Listen>,
     /// Native-protocol listen address, in the forms of --http [default: 127.0.0.1:2424 or the next
     /// free port, kept across restarts]
     #[arg(long, env = "QUORATE_CLIENT", value_name = "ADDR")]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) client: Option<Listen>,
+    pub client: Option<Listen>,
     /// PEM certificate chain; enables TLS on the HTTP and client ports. Reloaded when the file
     /// changes and on SIGHUP
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) tls_cert: Option<PathBuf>,
+    pub tls_cert: Option<PathBuf>,
     /// PEM private key for --tls-cert
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) tls_key: Option<PathBuf>,
+    pub tls_key: Option<PathBuf>,
     /// Allow --http and --client to listen beyond loopback without TLS. Tokens, passwords and data
     /// then cross the network unencrypted
     #[arg(long, env = "QUORATE_ALLOW_PLAINTEXT", value_parser = BoolishValueParser::new())]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) allow_plaintext: bool,
+    pub allow_plaintext: bool,
     /// IP address, name or interface for node-to-node traffic and multicast, resolved at the start
     /// [default: all interfaces with --password-file or --config, otherwise 127.0.0.1]
     #[arg(long, env = "QUORATE_BIND", value_name = "HOST", value_parser = local_address)]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) bind: Option<IpAddr>,
+    pub bind: Option<IpAddr>,
     /// Port for node-to-node traffic, also assumed for members listed without a port. If omitted,
     /// the node reuses its previous port or takes the next free one [default: 2434]
     #[arg(long, env = "QUORATE_PORT")]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) port: Option<u16>,
+    pub port: Option<u16>,
     /// Database for libSQL drivers whose URL has no database path, such as http://HOST:PORT
     /// [default: the only database]
     #[arg(long, env = "QUORATE_DEFAULT_DATABASE", value_name = "NAME")]
     #[arg(help_heading = "Ports and TLS")]
-    pub(super) default_database: Option<String>,
+    pub default_database: Option<String>,
     #[command(flatten)]
-    pub(super) backup: BackupArgs,
+    pub backup: BackupArgs,
     #[command(flatten)]
-    pub(super) membership: Membership,
+    pub membership: Membership,
     /// Memory for SQLite, for all databases together, in megabytes; statements that need more
     /// fail [default: 4000, or half of the available memory if that is less]
     #[arg(long, env = "QUORATE_SQL_MEMORY", value_name = "MB",
-        value_parser = clap::value_parser!(u32).range(16..))]
+        value_parser = clap::value_parser!(u32).range(i64::from(SQL_MEMORY_MIN)..))]
     #[arg(help_heading = "Size limits")]
-    pub(super) sql_memory: Option<u32>,
+    pub sql_memory: Option<u32>,
     /// Maximum size of the results of one request, in megabytes. Results above 4 MiB are kept on
     /// this node's disk until the client has read them; smaller ones are always allowed
     #[arg(long, env = "QUORATE_MAX_RESULT_SIZE", value_name = "MB",
         default_value_t = RESULT_BYTES_DEFAULT / 1_000_000,
-        value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+        value_parser = clap::value_parser!(u64).range(MEGABYTES))]
     #[arg(help_heading = "Size limits")]
-    pub(super) max_result_size: u64,
+    pub max_result_size: u64,
     /// Size limit for the changes of one transaction, in megabytes. The value at the shard's owner
     /// counts [default: 64000]
     #[arg(long, env = "QUORATE_MAX_TRANSACTION_SIZE", value_name = "MB",
-        value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+        value_parser = clap::value_parser!(u64).range(MEGABYTES))]
     #[arg(help_heading = "Size limits")]
-    pub(super) max_transaction_size: Option<u64>,
+    pub max_transaction_size: Option<u64>,
     /// Rate limit for each incoming full sync, in megabytes per second, to leave bandwidth for
     /// writes [default: unlimited]
     #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",
-        value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+        value_parser = clap::value_parser!(u64).range(COPY_RATES))]
     #[arg(help_heading = "Size limits")]
-    pub(super) copy_rate: Option<u64>,
+    pub copy_rate: Option<u64>,
     #[command(flatten)]
-    pub(super) request_size: RequestSizeArgs,
+    pub request_size: RequestSizeArgs,
     #[command(flatten)]
-    pub(super) timeouts: NodeTimeouts,
+    pub timeouts: NodeTimeouts,
     /// Log SQL requests that take at least this many milliseconds, without their parameters and
     /// literals. 0 disables the log
     #[arg(long, env = "QUORATE_SLOW_QUERY_MS", value_name = "MS", default_value_t = 1000)]
     #[arg(help_heading = "Logging")]
-    pub(super) slow_query_ms: u64,
+    pub slow_query_ms: u64,
     #[command(flatten)]
-    pub(super) local_reads: LocalReadArgs,
+    pub local_reads: LocalReadArgs,
     /// Defaults for databases and servers, in JSON
     #[arg(long, env = "QUORATE_DB_CONFIG", value_name = "FILE")]
     #[arg(help_heading = "Configuration files")]
-    pub(super) db_config: Option<PathBuf>,
+    pub db_config: Option<PathBuf>,
     /// Network settings and failure timeouts in XML; see docs/reference/configuration.md
     #[arg(long, env = "QUORATE_CONFIG", value_name = "FILE")]
     #[arg(help_heading = "Configuration files")]
-    pub(super) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
+}
+
+impl Settings {
+    /// The defaults of `quorate start`, with the data directory `data`. No variable is read.
+    #[must_use]
+    pub fn new(data: impl Into<PathBuf>) -> Self {
+        let command = Self::augment_args(clap::Command::new("")).mut_args(|arg| arg.env(None));
+        let defaults =
+            Self::from_arg_matches(&command.no_binary_name(true).get_matches_from([""; 0]));
+        Self { data: data.into(), ..defaults.expect("every setting has a default") }
+    }
+
+    /// The settings of a throwaway node, as with `quorate start --standalone`.
+    #[must_use]
+    pub fn standalone() -> Self {
+        Self { standalone: true, ..Self::new(DATA_DEFAULT) }
+    }
+
+    /// Checks what the parser checks for flags, because a program sets the fields directly.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        Error::unless_within("--sql-memory", self.sql_memory, SQL_MEMORY_MIN..=u32::MAX)?;
+        Error::unless_within("--max-result-size", Some(self.max_result_size), MEGABYTES)?;
+        Error::unless_within("--max-transaction-size", self.max_transaction_size, MEGABYTES)?;
+        Error::unless_within("--copy-rate", self.copy_rate, COPY_RATES)?;
+        if self.tls_cert.is_some() != self.tls_key.is_some() {
+            return Err(Error::settings("--tls-cert and --tls-key must be given together"));
+        }
+        match &self.password {
+            Some(_) if self.password_file.is_some() => {
+                return Err(Error::settings("give either a password or --password-file"));
+            }
+            Some(password) if password.expose().is_empty() => {
+                return Err(Error::settings("the cluster password is empty"));
+            }
+            _ => {}
+        }
+        self.membership.zone.as_deref().map(parse_zone).transpose().map_err(Error::settings)?;
+        self.request_size.check()?;
+        self.timeouts.check()
+    }
 }
 
 /// Flags that control how the node joins a cluster.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Membership")]
-pub(super) struct Membership {
+#[non_exhaustive]
+pub struct Membership {
     /// The address at which other nodes reach this one, for example behind NAT [default: a local
     /// address, and the node port]
     #[arg(long, env = "QUORATE_ADVERTISE", value_name = "HOST[:PORT]", value_parser = address)]
-    pub(super) advertise: Option<PublicAddress>,
+    pub advertise: Option<PublicAddress>,
     /// The HTTP address published to clients [default: --http, with the advertised host in place of
     /// a wildcard]
     #[arg(long, env = "QUORATE_ADVERTISE_HTTP", value_name = "HOST[:PORT]", value_parser = address)]
-    pub(super) advertise_http: Option<PublicAddress>,
+    pub advertise_http: Option<PublicAddress>,
     /// The native-protocol address published to clients [default: --client, with the advertised
     /// host in place of a wildcard]
     #[arg(long, env = "QUORATE_ADVERTISE_CLIENT", value_name = "HOST[:PORT]", value_parser = address)]
-    pub(super) advertise_client: Option<PublicAddress>,
+    pub advertise_client: Option<PublicAddress>,
     /// This server's role, applied at every start. A replica does not vote, and never bootstraps a
     /// cluster [default: its current role, or the cluster's default]
     #[arg(long, env = "QUORATE_ROLE", ignore_case = true)]
-    role: Option<Role>,
+    pub role: Option<Role>,
     /// The group of servers that may fail together with this one, such as a data center. Databases
     /// with `copies` spread over zones. A dot in the name becomes `_` [default: none]
     #[arg(long, env = "QUORATE_ZONE", value_name = "NAME", value_parser = parse_zone)]
-    zone: Option<String>,
+    pub zone: Option<String>,
     /// How long a server may be unreachable before databases with `copies` rebuild its copies
     /// elsewhere. The coordinator's value counts, so pass it to all masters
     #[arg(long, env = "QUORATE_REPLACE_AFTER", value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
-    pub(super) replace_after: std::time::Duration,
+    pub replace_after: Duration,
     /// Whether this server remains a member while it is down (static) or is removed (dynamic). The
     /// first server sets the cluster's default [default: the cluster's default, initially static]
     #[arg(long, env = "QUORATE_NEW_NODE_STRATEGY", value_name = "STRATEGY", ignore_case = true)]
-    new_node_strategy: Option<Strategy>,
+    pub new_node_strategy: Option<Strategy>,
     /// Never archive a database in order to join a cluster that has one of the same name; report a
     /// SPLIT and wait for `quorate merge` instead
     #[arg(long, env = "QUORATE_NO_AUTO_ARCHIVE", value_parser = BoolishValueParser::new())]
-    no_auto_archive: bool,
+    pub no_auto_archive: bool,
 }
 
 /// A server's role.
@@ -198,7 +260,7 @@ pub enum Role {
 
 /// How the cluster treats a server that stops or becomes unreachable.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Strategy {
+pub enum Strategy {
     Static,
     Dynamic,
 }
@@ -231,7 +293,11 @@ impl Membership {
             auto_archive: !self.no_auto_archive,
             role,
             registration,
-            zone: self.zone.clone().filter(|zone| !zone.is_empty()),
+            zone: self
+                .zone
+                .as_deref()
+                .and_then(|zone| parse_zone(zone).ok())
+                .filter(|zone| !zone.is_empty()),
         }
     }
 }

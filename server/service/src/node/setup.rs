@@ -65,7 +65,8 @@ pub(super) fn prepare(args: &Settings) -> Result<StartupConfig, Error> {
             .map_err(|rejection| Error::Settings(format!("--name: {rejection}")))?;
     }
     let mut warnings = check_plaintext(args)?;
-    let passwords = Passwords::find(args.password_file.as_deref(), settings.password.clone())?;
+    let password = args.password.clone().or(settings.password.clone());
+    let passwords = Passwords::find(args.password_file.as_deref(), password)?;
     let mut net = net(args, &settings, &passwords);
     let loopback_default = loopback::applies(args);
     if loopback_default && let Some(file) = &passwords.generated_in {
@@ -121,7 +122,7 @@ pub(super) fn prepare(args: &Settings) -> Result<StartupConfig, Error> {
         local_reads: local_reads.iter().map(|grant| grant.database.clone()).collect(),
     };
     let discovery = discovery::sources(args, &settings)?;
-    if settings.multicast.is_none() && discovery.is_empty() {
+    if settings.multicast.is_none() && discovery.is_empty() && !args.standalone {
         warn!("no discovery method is enabled: this node does not look for other nodes");
     }
     let default_database = args.default_database.clone();
@@ -217,6 +218,10 @@ fn settings(args: &Settings) -> Result<FileSettings, Error> {
         settings.group.clone_from(group);
     }
     discovery::configure(args, &mut settings)?;
+    if args.standalone {
+        settings.multicast = None;
+        settings.timings.bootstrap_wait = Duration::ZERO;
+    }
     // Nodes are usually started with the same flags, so assume `--port` for members listed without
     // one. Port 0 says nothing about the other nodes.
     if let (Some(port @ 1..), Some(members)) = (args.port, &mut settings.members) {
