@@ -6,7 +6,7 @@ use super::view::StatusView;
 use crate::escape::printable;
 
 /// Maximum number of conditions shown with the same code.
-const SIMILAR_SHOWN: usize = 5;
+pub const SIMILAR_SHOWN: usize = 5;
 
 /// One line for each condition and warning, most urgent first. A failure can affect thousands of
 /// shards, so only the first few conditions with each code are spelled out.

@@ -131,7 +131,7 @@ fn many_similar_conditions_are_summarized_and_hide_no_other() {
          permanently lost, see `quorate db recover --help`."
     );
     assert_eq!(
-        lines[SIMILAR_SHOWN..],
+        lines[quorate_service::api::problems::SIMILAR_SHOWN..],
         [
             "UNSERVED: 995 more like this; `quorate status --json` lists all.",
             "COPY: d7/main on db2 is syncing from db1: 50.00 MiB of 200.00 MiB at 10.00 MiB/s, 15 s \
