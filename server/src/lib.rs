@@ -15,6 +15,8 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::cli::Command;
+#[doc(hidden)]
+pub use crate::commands::script::fuzzing::check_script;
 use crate::commands::shell::sqlite3;
 
 /// Runs the command in the process's arguments, and returns its exit code.

@@ -26,7 +26,7 @@ pub(crate) mod restore;
 pub(crate) mod restore_cluster;
 mod row_format;
 pub(crate) mod run;
-mod script;
+pub(crate) mod script;
 pub(crate) mod server;
 pub(crate) mod shell;
 mod signals;

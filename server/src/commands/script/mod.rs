@@ -1,6 +1,7 @@
 //! Reads SQL scripts, including the dumps of `sqlite3` and of other systems.
 
 pub(crate) mod dump;
+pub(crate) mod fuzzing;
 pub(crate) mod literals;
 mod reader;
 pub(crate) mod statement;
