@@ -14,6 +14,10 @@
 //! # }
 //! ```
 #![forbid(unsafe_code)]
+#![allow(
+    rustdoc::private_intra_doc_links,
+    reason = "the hidden modules are documented for contributors"
+)]
 
 mod counted;
 mod error;
