@@ -94,7 +94,7 @@ step_build() {
     cp "$target"/dist/libquorate_{sqlite3,loader,local}.so "$stages/guided"
     # Both compilers silently ignore a profile that does not match. With one, they find hot code.
     local symbol
-    for symbol in quorate_service::hrana quorate_core:: sqlite3VdbeExec; do
+    for symbol in quorate_service::hrana quorate_node:: sqlite3VdbeExec; do
         objdump --syms --demangle --section .text.hot "$stages/guided/quorate" |
             grep "$symbol" >/dev/null || fail "the profile did not apply to $symbol"
     done

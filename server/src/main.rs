@@ -5,11 +5,11 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: quorate_io::Allocator = quorate_io::Allocator;
+static ALLOCATOR: quorate_system::Allocator = quorate_system::Allocator;
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
-        quorate_io::use_builtin_name_services();
+        quorate_system::use_builtin_name_services();
     }
     quorate::run()
 }

@@ -1,8 +1,8 @@
 //! Fixtures shared by unit tests.
 
-use quorate_core::client::{Layout, LayoutServer, LayoutShard};
-use quorate_core::configuration::CopyStatus;
-use quorate_core::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
+use quorate_node::client::{Layout, LayoutServer, LayoutShard};
+use quorate_node::configuration::CopyStatus;
+use quorate_node::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
 
 /// Version 7 of a layout with servers `n1` to `n{count}` and the shard `demo/main`, whose `copies`
 /// are on the first servers. `away` and `owner` are server numbers.

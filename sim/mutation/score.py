@@ -44,7 +44,7 @@ CARGO = os.environ.get("CARGO", "cargo")
 
 # The files that --sample draws from, except for tests, statistics, formatting and model checking.
 SAMPLED = ["core/raft/src/*.rs"] + [
-    f"core/src/shard/{name}.rs"
+    f"core/shard/src/{name}.rs"
     for name in [
         "batch",
         "session",
@@ -60,7 +60,8 @@ LIMITS = "ulimit -t 60; ulimit -v 4194304; ulimit -c 0"
 MODEL_STATES = 6_000_000
 
 # The packages whose unit tests a mutant can name, besides those in sim/tests/worlds.rs.
-TESTED = ["quorate-raft", "quorate-cluster", "quorate-sql", "quorate-core", "quorate-sim"]
+TESTED = [f"quorate-{path.parent.name}" for path in ROOT.glob("core/*/Cargo.toml")]
+TESTED += ["quorate-sim"]
 
 # The fault profile for the mutants of a file. All others use "swarm".
 PROFILES = {
@@ -77,7 +78,7 @@ FUNCTION = re.compile(
 # A line that opens a block of statements, as opposed to a struct literal or the arms of a match.
 BLOCK = re.compile(r" *((if|for|while) .*|loop |.*(else|=>|\|) |)\{\n")
 # The path of the Raft crate in the files that have a prefix.
-RAFT_PATHS = [("core/raft/", "crate"), ("core/", "quorate_raft"), ("", "quorate_core::raft")]
+RAFT_PATHS = [("core/raft/", "crate"), ("core/", "quorate_raft"), ("", "quorate_node::raft")]
 # Appended to the Raft crate, which all others use, in the shared build.
 SELECTOR = """
 /// The name of the active mutant.
@@ -129,7 +130,7 @@ def handwritten_mutants():
 
 def generated_mutants(count):
     """The first `count` mutants that cargo-mutants lists, ordered by the hashes of their names."""
-    command = ["cargo", "mutants", "--list", "--package=quorate-raft", "--package=quorate-core"]
+    command = ["cargo", "mutants", "--list", "--package=quorate-raft", "--package=quorate-shard"]
     command += [f"--file={file}" for file in SAMPLED]
     names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     listed = json.loads(subprocess.check_output(command + ["--json"], cwd=ROOT))

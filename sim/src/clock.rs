@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Time;
+use quorate_node::Time;
 
 use crate::random::SimRng;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::Transition;
+use quorate_node::Transition;
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {

@@ -1,4 +1,4 @@
-//! A deterministic simulator that runs real [`quorate_core::Node`]s under fault injection.
+//! A deterministic simulator that runs real [`quorate_node::Node`]s under fault injection.
 //!
 //! ```text
 //! seed -> Plan (which faults exist, rates, hosts) -> schedule (faults in time) -> World -> Report

@@ -62,7 +62,7 @@ pub struct Report {
     pub has_database: bool,
     /// The event counters. A campaign in which one stays at zero has a coverage gap.
     pub counts: BTreeMap<String, u64>,
-    /// How often each of core's coverage marks ([`quorate_core::marks`]) was reached.
+    /// How often each of core's coverage marks ([`quorate_node::marks`]) was reached.
     #[serde(default)]
     pub marks: BTreeMap<String, u64>,
 }

@@ -5,7 +5,7 @@ use std::panic;
 use std::panic::AssertUnwindSafe;
 use std::sync::Once;
 
-use quorate_core::marks;
+use quorate_node::marks;
 
 use crate::hash::Fingerprint;
 use crate::outcome::{Report, Violation};

@@ -7,9 +7,9 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use quorate_core::marks::{self, Mark};
-use quorate_core::wire::Packet;
-use quorate_core::{Node, wire};
+use quorate_node::marks::{self, Mark};
+use quorate_node::wire::Packet;
+use quorate_node::{Node, wire};
 
 use crate::plan::Plan;
 use crate::story::{Narrator, Story};

@@ -2,8 +2,8 @@
 
 mod seeds;
 
-use quorate_core::backup::BackupSettings;
-use quorate_core::configuration::{DatabaseRules, PlacementRule, QuorumRule, Registration, Role};
+use quorate_node::backup::BackupSettings;
+use quorate_node::configuration::{DatabaseRules, PlacementRule, QuorumRule, Registration, Role};
 use quorate_sim::plan::{
     Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
     OperatorRequest, PlacementPlan, Plan, Profile, RestoreSource, ScheduledAction, SwapStep,

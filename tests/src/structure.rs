@@ -1,6 +1,6 @@
 //! Checks the rules of ARCHITECTURE.md that the compiler does not.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,30 +19,42 @@ fn dependencies(directory: &str) -> BTreeSet<String> {
 /// The Rust files under `directory`, apart from tests.
 fn sources(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let paths = paths.filter(|path| path.file_stem() != Some("tests".as_ref()));
+    let skipped = ["tests", "target"];
+    let paths = paths.filter(|path| skipped.iter().all(|it| path.file_stem() != Some(it.as_ref())));
     paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
+}
+
+/// The names of the crates in a top-level folder, and their directories.
+fn crates_in(folder: &str) -> BTreeMap<String, String> {
+    let names = fs::read_dir(Path::new(ROOT).join(folder)).unwrap();
+    let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let crates = names.map(|name| (name.clone(), format!("{folder}/{name}")));
+    crates.filter(|(_, path)| Path::new(ROOT).join(path).join("Cargo.toml").exists()).collect()
 }
 
 #[test]
 fn each_crate_depends_only_on_the_layers_below_it() {
-    let layers: [(&str, &[&str]); 11] = [
-        ("core/codec", &[]),
-        ("core/raft", &[]),
-        ("core/cluster", &["raft"]),
-        ("core/sql", &["raft"]),
-        ("core", &["raft", "cluster", "sql"]),
-        ("io/text", &[]),
-        ("io/client", &["raft", "sql", "text"]),
-        ("io/libsqlite3", &["client", "sql"]),
-        ("server/http", &[]),
-        ("sim", &["raft", "cluster", "sql", "core"]),
-        ("sim/model", &["raft"]),
-    ];
-    for (directory, allowed) in layers {
+    let check = |directory: &str, allowed: &[&str]| {
         for name in dependencies(directory).into_iter().filter(|name| name != "codec") {
             assert!(allowed.contains(&name.as_str()), "{directory} depends on quorate-{name}");
         }
-    }
+    };
+    let (core, io) = (crates_in("core"), crates_in("io"));
+    let pure = Vec::from_iter(core.keys().map(String::as_str));
+    let below_server = Vec::from_iter(core.keys().chain(io.keys()).map(String::as_str));
+    core.values().for_each(|directory| check(directory, &pure));
+    io.values().for_each(|directory| check(directory, &below_server));
+    check("sim", &pure);
+
+    check("core/codec", &[]);
+    check("core/raft", &[]);
+    check("core/cluster", &["raft"]);
+    check("core/sql", &["raft"]);
+    check("io/text", &[]);
+    check("io/client", &["raft", "sql", "text"]);
+    check("io/client/libsqlite3", &["client", "sql"]);
+    check("server/http", &[]);
+    check("sim/model", &["raft"]);
 }
 
 /// A skipped field reaches a local copy, but is lost when the request is forwarded.
@@ -62,9 +74,7 @@ fn requests_have_no_skipped_fields() {
 fn no_statement_is_recognized_by_its_exact_text() {
     let comparison =
         regex_lite::Regex::new(r"\.sql(\.as_str\(\))? *[=!]=|match [\w.]*\.sql\.as_str").unwrap();
-    for directory in
-        ["core/sql/src", "core/src", "io/client/src", "io/src", "server/src", "server/service/src"]
-    {
+    for directory in ["core", "io", "server"] {
         for path in sources(&Path::new(ROOT).join(directory)) {
             let text = fs::read_to_string(&path).unwrap_or_default();
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
@@ -104,8 +114,10 @@ fn the_lifecycle_names_no_command_of_its_host() {
 fn a_node_leaves_the_process_to_its_host() {
     let takes = r"process::(exit|abort)|tokio::signal|\be?print(ln)?!|set_hook|set_global_default";
     let takes = regex_lite::Regex::new(takes).unwrap();
-    for directory in ["io/src", "server/http/src", "server/service/src"] {
-        for path in sources(&Path::new(ROOT).join(directory)) {
+    let mut crates = Vec::from_iter(crates_in("io").into_values());
+    crates.extend(["server/http", "server/service"].map(str::to_owned));
+    for directory in crates.iter().filter(|it| !["io/client", "io/fuzz"].contains(&it.as_str())) {
+        for path in sources(&Path::new(ROOT).join(directory).join("src")) {
             let text = fs::read_to_string(&path).unwrap_or_default();
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
             assert_eq!(takes.find(code).map(|it| it.as_str()), None, "{}", path.display());
@@ -155,7 +167,7 @@ fn the_tests_that_comments_name_exist() {
 fn the_tests_that_patches_of_sqlite_name_exist() {
     let sources = String::from_iter(rust_files("io").into_iter().map(|(_, text)| text));
     let mut checked = 0;
-    for path in files(&Path::new(ROOT).join("io/sqlite/patches"), ".patch") {
+    for path in files(&Path::new(ROOT).join("io/sqlite-sys/patches"), ".patch") {
         let text = fs::read_to_string(&path).unwrap();
         for name in text.lines().filter_map(|line| line.strip_prefix("Test: `")?.strip_suffix("`."))
         {
@@ -218,7 +230,7 @@ fn the_dist_profile_optimizes_every_package_that_is_linked() {
     let manifest: toml::Table = toml::from_str(include_str!("../../Cargo.toml")).unwrap();
     let overrides = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
     let (dist, release) = (overrides("dist"), overrides("release"));
-    // `quorate-sqlite` replaces all of this package's code.
+    // `quorate-sqlite-sys` replaces all of this package's code.
     for name in dist.keys().chain(release.keys()).filter(|name| *name != "libsqlite3-sys") {
         let level = [dist, release].into_iter().find_map(|it| it.get(name)?.get("opt-level"));
         let level = level.and_then(toml::Value::as_integer);

@@ -9,7 +9,7 @@
 //! says who may decide what, `health/mod.rs` how a slow server is found, and `peers/status.rs` what
 //! it means that a peer is up.
 //!
-//! The comment on a rule names its test. Those that need databases are in `quorate-core`, under
+//! The comment on a rule names its test. Those that need databases are in `quorate-node`, under
 //! `src/node/tests`, or are scripted runs of the simulator; the others are in this crate.
 //!
 //! This crate uses no sockets, files, clocks, threads or OS randomness, and executes no SQL.

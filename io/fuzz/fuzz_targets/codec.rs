@@ -8,8 +8,8 @@ mod counted;
 use counted::{Allowance, Counted};
 use libfuzzer_sys::fuzz_target;
 use quorate_codec::{decode, encode, encoded_len};
-use quorate_core::client::{ToClient, ToServer};
-use quorate_core::connection::Connection;
+use quorate_node::client::{ToClient, ToServer};
+use quorate_node::connection::Connection;
 
 fuzz_target!(|bytes: &[u8]| {
     check::<ToServer>(bytes);

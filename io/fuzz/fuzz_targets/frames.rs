@@ -5,11 +5,11 @@
 use std::sync::OnceLock;
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::NodeId;
-use quorate_core::wire::PACKET_BYTES_MAX;
-use quorate_io::net::Credentials;
-use quorate_io::net::frame::{FrameReader, FrameWriter, PacketReader};
-use quorate_io::net::handshake::messages::{Initiator, Responder};
+use quorate_net::Credentials;
+use quorate_net::frame::{FrameReader, FrameWriter, PacketReader};
+use quorate_net::handshake::messages::{Initiator, Responder};
+use quorate_node::NodeId;
+use quorate_node::wire::PACKET_BYTES_MAX;
 
 fuzz_target!(|chunks: Vec<Vec<u8>>| {
     plaintext(&chunks);

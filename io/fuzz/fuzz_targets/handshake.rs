@@ -5,9 +5,9 @@
 use std::sync::OnceLock;
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::NodeId;
-use quorate_io::net::Credentials;
-use quorate_io::net::handshake::messages::{Initiator, Responder};
+use quorate_net::Credentials;
+use quorate_net::handshake::messages::{Initiator, Responder};
+use quorate_node::NodeId;
 
 fuzz_target!(|changes: Vec<(u8, u8, u8)>| {
     static CREDENTIALS: OnceLock<Credentials> = OnceLock::new();

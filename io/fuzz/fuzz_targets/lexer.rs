@@ -2,8 +2,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::sql::lexer::{self, Scanner, Script, Tokens};
-use quorate_core::sql::{SavepointCommand, StatementKind, resized_table};
+use quorate_node::sql::lexer::{self, Scanner, Script, Tokens};
+use quorate_node::sql::{SavepointCommand, StatementKind, resized_table};
 
 fuzz_target!(|sql: &str| {
     // Splitting is stable, or a text that passes as one statement could hide a second.

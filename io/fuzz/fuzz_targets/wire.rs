@@ -1,8 +1,8 @@
-//! Fuzzes the packet and datagram codec of `quorate_core`. A packet that decodes must round-trip.
+//! Fuzzes the packet and datagram codec of `quorate_node`. A packet that decodes must round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::wire::{decode_announce, decode_packet, encode_packet};
+use quorate_node::wire::{decode_announce, decode_packet, encode_packet};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Ok(packet) = decode_packet(bytes) {

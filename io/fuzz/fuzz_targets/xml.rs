@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use quorate_io::config::{Hazelcast, Variables};
+use quorate_config::{Hazelcast, Variables};
 
 fuzz_target!(|bytes: &[u8]| {
     let lookup = |name: &str| (name.len() % 2 == 0).then(|| format!("${{{name}}}"));

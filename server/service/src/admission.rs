@@ -15,7 +15,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use quorate_core::budget::{
+use quorate_node::budget::{
     MemoryBudget, Overloaded, Reservation, SMALL_BYTES_MAX, TINY_BYTES_MAX,
 };
 use tokio::io::{AsyncRead, ReadBuf};
@@ -75,7 +75,7 @@ impl RequestSizeArgs {
             .max_request_size
             .map_or_else(|| bytes_in(DEFAULT_SIZE_MEGABYTES).min(largest_affordable()), bytes_in);
         BYTES_MAX.store(size, Ordering::Relaxed);
-        let default = || quorate_io::memory::fit(bytes_in(MemoryBudget::DEFAULT_MEGABYTES));
+        let default = || quorate_system::memory::fit(bytes_in(MemoryBudget::DEFAULT_MEGABYTES));
         let bytes = self.request_memory.map_or_else(default, bytes_in);
         BUDGET.get_or_init(|| MemoryBudget::new(bytes));
     }
@@ -84,7 +84,8 @@ impl RequestSizeArgs {
 /// One request may exceed the budget, and a node may hold copies of several: its own, forwarded ones
 /// and replicated ones. With twice this size, nodes of 128 and 256 MiB ran out of memory.
 fn largest_affordable() -> usize {
-    let bytes = quorate_io::memory::available().and_then(|bytes| usize::try_from(bytes / 32).ok());
+    let bytes =
+        quorate_system::memory::available().and_then(|bytes| usize::try_from(bytes / 32).ok());
     bytes.unwrap_or(usize::MAX)
 }
 

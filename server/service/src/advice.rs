@@ -5,9 +5,9 @@
 
 use std::path::Path;
 
-use quorate_core::configuration::{HostRejection, Rejection};
-use quorate_core::node::MergeError;
-use quorate_core::{ClusterError, wording};
+use quorate_node::MergeError;
+use quorate_node::configuration::{HostRejection, Rejection};
+use quorate_node::{ClusterError, wording};
 
 use crate::escape::shell_quote;
 

@@ -247,7 +247,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Counting<A> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::sql::{Statement, Value};
+    use quorate_node::sql::{Statement, Value};
 
     use super::*;
 

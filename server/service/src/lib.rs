@@ -64,7 +64,7 @@ pub mod shutdown;
 pub mod timeouts;
 
 pub use quorate_client as client;
-pub use quorate_io::config::{PublicAddress, Secret};
+pub use quorate_config::{PublicAddress, Secret};
 
 pub use self::error::Error;
 #[doc(inline)]

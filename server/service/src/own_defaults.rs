@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use quorate_core::LogId;
-use quorate_core::configuration::{Configuration, Defaults};
-use quorate_io::runtime::Handle;
+use quorate_node::LogId;
+use quorate_node::configuration::{Configuration, Defaults};
+use quorate_runtime::Handle;
 use tracing::warn;
 
 /// How often a node that has no cluster yet is checked for one.

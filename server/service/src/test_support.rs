@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use quorate_client::Options;
-use quorate_core::configuration::{Addresses, ConfigCommand, Configuration, apply};
-use quorate_core::{ClusterId, Incarnation, NodeId};
-use quorate_io::runtime::{Inbox, channel};
+use quorate_node::configuration::{Addresses, ConfigCommand, Configuration, apply};
+use quorate_node::{ClusterId, Incarnation, NodeId};
+use quorate_runtime::{Inbox, channel};
 
 use crate::auth::admin_token::AdminToken;
 use crate::http::{App, AppState};
@@ -43,7 +43,7 @@ pub(crate) fn bootstrapped() -> Configuration {
     let mut config = None;
     let node = SocketAddr::from(([127, 0, 0, 1], 2434));
     let bootstrap = ConfigCommand::Bootstrap {
-        secret: quorate_core::ClusterSecret::default(),
+        secret: quorate_node::ClusterSecret::default(),
         cluster: ClusterId(1),
         group: "demo".to_owned(),
         node: NodeId(1),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_core::shard::ShardLimits;
+use quorate_node::shard::ShardLimits;
 
 use crate::Error;
 

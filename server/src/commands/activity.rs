@@ -1,7 +1,7 @@
 //! `quorate ps` and `quorate cancel`: shows and ends running statements and open transactions.
 
 use clap::Args;
-use quorate_core::configuration::MAIN;
+use quorate_node::configuration::MAIN;
 use quorate_service::api::activity::{ActivityList, ActivityView};
 use ureq::http::Method;
 

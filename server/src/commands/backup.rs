@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_core::node::StuckShard;
+use quorate_node::StuckShard;
 use quorate_service::api::view::StatusView;
 
 use super::db::shard_names;
@@ -139,7 +139,7 @@ pub(super) fn fetch(
 
 /// Fails if the downloaded `file` is corrupt. It is kept, because it may be the only copy.
 fn check_pages(client: &Client, file: &Path) -> Result<(), Failure> {
-    quorate_io::sqlite::check_file_pages(file).map_err(|fault| {
+    quorate_sqlite::check_file_pages(file).map_err(|fault| {
         Failure::Refused(format!(
             "{} was written but failed its check: {fault}. The copy at {} may be damaged; back up \
              from another server, and run `quorate verify`",

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_backup_store::format_time;
 use quorate_client::changes::{
     Bookmark, Change, ChangeOptions, Event, FeedError, Message, RowChange, RowOp, SnapshotItem,
     Start,
 };
-use quorate_core::WallTime;
-use quorate_core::configuration::MAIN;
-use quorate_core::sql::{RequestError, Value};
-use quorate_io::backup::format_time;
+use quorate_node::WallTime;
+use quorate_node::configuration::MAIN;
+use quorate_node::sql::{RequestError, Value};
 use quorate_service::changes::json::{self, Encoder, Format, Placed};
 use quorate_service::changes::parse_start;
 use quorate_service::changes::typed::OnMismatch;

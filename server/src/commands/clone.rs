@@ -34,7 +34,7 @@ pub(super) fn create(
             eprintln!("warning: {name}/{shard} may lack the newest writes of {source}/{shard}");
         }
         bytes += download.bytes;
-        quorate_io::sqlite::purge_deleted_rows(&file).map_err(|error| {
+        quorate_sqlite::purge_deleted_rows(&file).map_err(|error| {
             Failure::Storage(format!("cannot clone {source}/{shard}: {error}; nothing was changed"))
         })?;
         files.insert(shard.clone(), DatabaseSource::open(&file)?.into_database()?);

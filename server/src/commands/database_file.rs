@@ -5,8 +5,8 @@ use std::io;
 use std::io::{Read as _, Seek as _};
 use std::path::Path;
 
-use quorate_io::sqlite::{DatabaseBuilder, scratch_directory};
 use quorate_service::api::maintenance::RestoreResponse;
+use quorate_sqlite::{DatabaseBuilder, scratch_directory};
 
 use super::input::{Input, Pass, SQLITE_MAGIC, TextEncoding};
 use super::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use quorate_core::configuration::{MAIN, Rejection};
+use quorate_node::configuration::{MAIN, Rejection};
 use quorate_service::api::admin::Change;
 use quorate_service::api::confirmation::Hazard;
 use quorate_service::api::databases::{CreateRequest, DatabaseView};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_io::config::DatabaseConfig;
+use quorate_config::DatabaseConfig;
 use quorate_service::api::admin::Change;
 use quorate_service::api::confirmation::Hazard;
 use quorate_service::api::databases::{ChangePlan, ConfigureRequest, DatabaseView};

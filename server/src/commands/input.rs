@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use encoding_rs::{Encoding, UTF_8};
 use encoding_rs_io::DecodeReaderBytesBuilder;
-use quorate_io::sqlite::scratch_directory;
+use quorate_sqlite::scratch_directory;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tempfile::SpooledTempFile;
 

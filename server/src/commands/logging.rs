@@ -23,7 +23,7 @@ pub(crate) struct LogArgs {
     /// Log output format
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
-    /// Log filter: a level, and `target=level` for exceptions, such as `warn,quorate_io::net=debug`
+    /// Log filter: a level, and `target=level` for exceptions, such as `warn,quorate_net=debug`
     #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
     log: String,
 }
@@ -121,7 +121,9 @@ fn filter(log: &str) -> Result<Targets, Failure> {
     if let Some(word) = words.find(|word| !is_level(word)) {
         return Err(invalid(&format!("unknown level '{word}'")));
     }
-    let targets = parts.join(",").parse::<Targets>().map_err(|e| invalid(&e.to_string()))?;
+    // `quorate_io::net` is a documented name of `quorate_net`.
+    let parts = parts.join(",").replace("quorate_io::", "quorate_");
+    let targets = parts.parse::<Targets>().map_err(|e| invalid(&e.to_string()))?;
     // The HTTP client and the AWS signer log requests and responses, including credentials.
     Ok(targets.with_targets([("ureq", LevelFilter::OFF), ("reqsign", LevelFilter::OFF)]))
 }
@@ -132,12 +134,12 @@ mod tests {
 
     #[test]
     fn unknown_log_level_is_rejected() {
-        for log in ["warning", "quorate_core", "info,warning", "verbose,quorate_io=debug"] {
+        for log in ["warning", "quorate_net", "info,warning", "verbose,quorate_net=debug"] {
             let problem = filter(log).unwrap_err().to_string();
             assert!(problem.contains("unknown level") && problem.contains("trace"), "{problem}");
         }
-        assert!(filter("quorate_io=loud").is_err());
-        for log in ["warn", "INFO", "off", "warn,quorate_io=debug", "warn, quorate_io=debug,"] {
+        assert!(filter("quorate_net=loud").is_err());
+        for log in ["warn", "INFO", "off", "warn,quorate_net=debug", "warn, quorate_net=debug,"] {
             assert!(filter(log).is_ok(), "{log}");
         }
     }
@@ -145,15 +147,22 @@ mod tests {
     #[test]
     fn level_is_info_unless_the_filter_sets_it() {
         let level = |log| filter(log).unwrap().default_level();
-        assert_eq!([level(""), level("quorate_io=debug")], [Some(LevelFilter::INFO); 2]);
-        assert_eq!(level("warn,quorate_io=debug"), Some(LevelFilter::WARN));
+        assert_eq!([level(""), level("quorate_net=debug")], [Some(LevelFilter::INFO); 2]);
+        assert_eq!(level("warn,quorate_net=debug"), Some(LevelFilter::WARN));
         assert!(!filter("warn").unwrap().would_enable("quorate", &tracing::Level::INFO));
+    }
+
+    #[test]
+    fn both_names_of_a_target_select_it() {
+        for log in ["warn,quorate_net=debug", "warn,quorate_io::net=debug"] {
+            assert!(filter(log).unwrap().would_enable("quorate_net::link", &tracing::Level::DEBUG));
+        }
     }
 
     #[test]
     fn libraries_that_log_credentials_are_silenced() {
         let targets = filter("trace").unwrap();
-        assert!(targets.would_enable("quorate_io::net", &tracing::Level::TRACE));
+        assert!(targets.would_enable("quorate_net", &tracing::Level::TRACE));
         for target in ["ureq::run", "ureq_proto", "reqsign_aws_v4::sign"] {
             assert!(!targets.would_enable(target, &tracing::Level::ERROR), "{target}");
         }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorate_core::State;
+use quorate_node::State;
 use quorate_service::api::admin::{ArchiveView, Change, MergeRequest};
 use quorate_service::api::confirmation::Hazard;
 use quorate_service::api::view::{ServerHealth, StatusView};

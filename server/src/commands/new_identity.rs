@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_core::Window;
-use quorate_io::log_store::{self, DataDir, Predecessor, StoreError};
+use quorate_log_store::{self as log_store, DataDir, Predecessor, StoreError};
+use quorate_node::Window;
 use quorate_service::advice;
 
 use super::start::switch_to_owner;

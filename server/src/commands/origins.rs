@@ -1,7 +1,7 @@
 //! `quorate origins`: chooses the web pages that may use the HTTP API.
 
 use clap::Subcommand;
-use quorate_core::configuration::AllowedOrigins;
+use quorate_node::configuration::AllowedOrigins;
 use quorate_service::api::admin::OriginsRequest;
 use ureq::http::Method;
 

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
-use quorate_core::feed::Bookmark;
+use quorate_node::feed::Bookmark;
 
 use crate::exit::Failure;
 

@@ -77,7 +77,7 @@ pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
     let _logging = logging::start(&args.log)?;
     crate::cli::check_variables("proxy")?;
     raise_open_files();
-    quorate_io::Allocator::limit_retention();
+    quorate_system::Allocator::limit_retention();
     args.request_size.apply();
     // Single-threaded, because a request costs less than waking another thread.
     let runtime =

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_core::configuration::MAIN;
-use quorate_core::node::StuckShard;
+use quorate_node::StuckShard;
+use quorate_node::configuration::MAIN;
 use quorate_service::api::confirmation::Hazard;
 use quorate_service::api::databases::DatabaseView;
 use quorate_service::api::maintenance::RestoreResponse;

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use comfy_table::{
     CellAlignment, ColumnConstraint, ContentLineStyle, LineStyle, Table, Width, presets,
 };
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 use quorate_service::escape::printable;
 
 use super::script::literals::{blob_literal, identifier, literal};

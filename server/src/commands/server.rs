@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_core::configuration::{self, Registration};
+use quorate_node::configuration::{self, Registration};
 use quorate_service::api::admin::{
     DrainRequest, RegistrationRequest, RoleRequest, TieBreakerRequest,
 };

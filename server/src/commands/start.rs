@@ -57,7 +57,7 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     let _logging = logging::start(&args.log)?;
     crate::cli::check_variables("start")?;
     raise_open_files();
-    quorate_io::Allocator::limit_retention();
+    quorate_system::Allocator::limit_retention();
     let (failed, failure) = mpsc::channel();
     Node::run(&args.settings, |node| {
         if let Some(database) = args.settings.standalone_database() {

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::{MultiProgress, ProgressBar};
-use quorate_core::SyncMethod;
-use quorate_core::node::ResyncStatus;
+use quorate_node::ResyncStatus;
+use quorate_node::SyncMethod;
 use quorate_service::api::copy_status::CopyStatusView;
 use quorate_service::api::maintenance::{SyncBody, SyncStarted};
 use quorate_service::api::view::StatusView;

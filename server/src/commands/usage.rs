@@ -1,7 +1,7 @@
 //! `quorate db usage`: shows the size, quota and load of databases.
 
 use clap::Args;
-use quorate_core::load::Load;
+use quorate_node::load::Load;
 use quorate_service::api::usage::UsageReport;
 
 use super::activity::{full_name, one_line};

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead as _};
 
 use clap::{Subcommand, ValueEnum};
-use quorate_core::configuration::{Grants, UserRole as Role, WILDCARD};
+use quorate_node::configuration::{Grants, UserRole as Role, WILDCARD};
 use quorate_service::api::users::{
     EXPIRES_MAX, GrantRequest, NewToken, Password, PasswordRequest, TokenRequest, TokenView,
     UserRequest, UserView,

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::backup::{
+use quorate_node::backup::{
     Audit, AuditDepth, Catalog, Loss, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName,
     SnapshotName, Verdict, Watermark,
 };
-use quorate_core::engine::{ContentHash, Engine};
-use quorate_core::raft::Payload;
-use quorate_core::shard::commit_time;
-use quorate_core::sql::Position;
-use quorate_core::{Index, Term, WallTime};
+use quorate_node::engine::{ContentHash, Engine};
+use quorate_node::raft::Payload;
+use quorate_node::shard::commit_time;
+use quorate_node::sql::Position;
+use quorate_node::{Index, Term, WallTime};
 
 use super::Ledger;
 use crate::outcome::{CheckResult, Violation, ensure};

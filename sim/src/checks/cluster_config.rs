@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use quorate_core::configuration::{ConfigCommand, Configuration};
-use quorate_core::{ClusterId, Command, ConfigVersion, NodeId};
+use quorate_node::configuration::{ConfigCommand, Configuration};
+use quorate_node::{ClusterId, Command, ConfigVersion, NodeId};
 
 use super::Checks;
 use crate::disk::Directory;

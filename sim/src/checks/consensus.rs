@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_core::raft::Membership;
-use quorate_core::{Index, NodeId, Term};
+use quorate_node::raft::Membership;
+use quorate_node::{Index, NodeId, Term};
 
 use super::quorum::{QuorumResult, evaluate_quorum};
 use super::{Checks, Ledger};

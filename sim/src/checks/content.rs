@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::memory::{MemoryEngine, RowChange};
-use quorate_core::engine::{ContentHash, Effect, Engine as _};
-use quorate_core::raft::{Entry, Payload};
-use quorate_core::shard::{LogAction, LogDecoder, StageId};
-use quorate_core::sql::{Position, Value};
-use quorate_core::{Index, Term, shard};
+use quorate_node::engine::memory::{MemoryEngine, RowChange};
+use quorate_node::engine::{ContentHash, Effect, Engine as _};
+use quorate_node::raft::{Entry, Payload};
+use quorate_node::shard::{LogAction, LogDecoder, StageId};
+use quorate_node::sql::{Position, Value};
+use quorate_node::{Index, Term, shard};
 
 use super::damage;
 use super::row_history::RowHistory;

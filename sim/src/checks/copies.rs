@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::{Configuration, QuorumRule, Role};
-use quorate_core::raft::{Membership, Snapshot};
-use quorate_core::sql::Position;
-use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
+use quorate_node::configuration::{Configuration, QuorumRule, Role};
+use quorate_node::raft::{Membership, Snapshot};
+use quorate_node::sql::Position;
+use quorate_node::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use super::Checks;
 use super::quorum::copies_needed;

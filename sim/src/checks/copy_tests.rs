@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::QuorumRule;
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, SqlLimits, Work};
-use quorate_core::raft::{Entry, Membership, Payload, Snapshot, VoterSet};
-use quorate_core::shard::StageId;
-use quorate_core::sql::{Consistency, Position, Reply, RequestError, SessionId, Statement};
-use quorate_core::{
+use quorate_node::configuration::QuorumRule;
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::engine::{Engine as _, SqlLimits, Work};
+use quorate_node::raft::{Entry, Membership, Payload, Snapshot, VoterSet};
+use quorate_node::shard::StageId;
+use quorate_node::sql::{Consistency, Position, Reply, RequestError, SessionId, Statement};
+use quorate_node::{
     ClusterId, ConfigVersion, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term,
 };
 
@@ -32,7 +32,7 @@ fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
     let table = Statement::new(format!("CREATE TABLE {APPENDS} (k INTEGER PRIMARY KEY, v)"));
     let insert = |key: &i64| {
         let sql = format!("INSERT INTO {APPENDS} (k, v) VALUES (?, ?)");
-        let args = [*key, 1].map(quorate_core::sql::Value::Integer);
+        let args = [*key, 1].map(quorate_node::sql::Value::Integer);
         Statement::with(sql, args)
     };
     let statements = std::iter::once(table).chain(keys.iter().map(insert));
@@ -41,7 +41,7 @@ fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
         let batch = [Work::new(vec![statement])];
         let executed = copy.execute(&batch, &SqlLimits::default()).expect("it runs");
         copy.commit(at(index), &[]).expect("it commits");
-        let data = quorate_core::shard::effects_entry(&executed.effects);
+        let data = quorate_node::shard::effects_entry(&executed.effects);
         let payload = Payload::Data(data);
         entries.push(Entry { index: Index(index), term: Term(2), payload });
     }
@@ -87,7 +87,7 @@ fn request_record(operation: Operation, floor: u64) -> RequestRecord {
 }
 
 fn done(index: u64) -> Reply {
-    let rows = quorate_core::sql::Rows { affected: 1, ..Default::default() };
+    let rows = quorate_node::sql::Rows { affected: 1, ..Default::default() };
     Reply::Done { at: at(index), rows: vec![rows] }
 }
 
@@ -249,7 +249,7 @@ const STAGE: StageId = StageId { term: Term(2), number: 7 };
 
 /// An entry that restores [`STAGE`].
 fn restore_entry(index: u64) -> Entry {
-    let data = quorate_core::shard::restore_entry(None, STAGE);
+    let data = quorate_node::shard::restore_entry(None, STAGE);
     Entry { index: Index(index), term: Term(2), payload: Payload::Data(data) }
 }
 

@@ -5,9 +5,9 @@
 //! value that a row would have had, so they stay in force in a run with damage.
 
 use bytes::Bytes;
-use quorate_core::engine::ContentHash;
-use quorate_core::engine::memory::{self, MemoryEngine};
-use quorate_core::sql::{Reply, Value};
+use quorate_node::engine::ContentHash;
+use quorate_node::engine::memory::{self, MemoryEngine};
+use quorate_node::sql::{Reply, Value};
 
 /// The workloads' values, positive or negative, have fewer bits than this.
 const VALUE_BITS: u32 = 43;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::Index;
-use quorate_core::engine::memory::RowChange as Committed;
-use quorate_core::feed::{Change, Event, FeedSettings, Row};
-use quorate_core::sql::Value;
+use quorate_node::Index;
+use quorate_node::engine::memory::RowChange as Committed;
+use quorate_node::feed::{Change, Event, FeedSettings, Row};
+use quorate_node::sql::Value;
 
 use super::workloads::BANK;
 use super::{Ledger, ShardKey, sum_integers};

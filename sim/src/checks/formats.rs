@@ -1,9 +1,9 @@
 //! Checks that the previous release could read what a node sends and stores, by its recorded schemas.
 
 use quorate_codec::schema::Schema;
-use quorate_core::backup::BackupOp;
-use quorate_core::raft::Payload;
-use quorate_core::{LogId, Output, StorageOp, Versions, shard};
+use quorate_node::backup::BackupOp;
+use quorate_node::raft::Payload;
+use quorate_node::{LogId, Output, StorageOp, Versions, shard};
 
 use crate::plan::UpgradePlan;
 

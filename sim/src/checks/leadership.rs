@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::configuration::QuorumRule;
-use quorate_core::raft::{Body, Membership, Message, Raft};
-use quorate_core::sql::Op;
-use quorate_core::{Index, NodeId, Term};
+use quorate_node::configuration::QuorumRule;
+use quorate_node::raft::{Body, Membership, Message, Raft};
+use quorate_node::sql::Op;
+use quorate_node::{Index, NodeId, Term};
 
 use super::quorum::{copies_needed, is_quorum};
 use crate::outcome::{CheckResult, ensure};
@@ -168,7 +168,7 @@ impl Leadership {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::raft::VoterSet;
+    use quorate_node::raft::VoterSet;
 
     use super::*;
     use crate::outcome::assert_violates;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_core::configuration::{ConfigCommand, Configuration, RemoveReason};
-use quorate_core::node::ShardName;
-use quorate_core::raft::{Entry, Membership, Payload, Snapshot};
-use quorate_core::shard::StageId;
-use quorate_core::sql::Position;
-use quorate_core::{
+use quorate_node::ShardName;
+use quorate_node::configuration::{ConfigCommand, Configuration, RemoveReason};
+use quorate_node::raft::{Entry, Membership, Payload, Snapshot};
+use quorate_node::shard::StageId;
+use quorate_node::sql::Position;
+use quorate_node::{
     ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term, configuration,
 };
 

@@ -1,7 +1,7 @@
 //! Compares a real log store with the world's model of it.
 
-use quorate_core::raft::{Entry, LogRead, UnreadableEntry};
-use quorate_core::{LogId, Recovered, RecoveredLog};
+use quorate_node::raft::{Entry, LogRead, UnreadableEntry};
+use quorate_node::{LogId, Recovered, RecoveredLog};
 
 use crate::disk::Directory;
 use crate::outcome::{CheckResult, ensure};
@@ -58,8 +58,8 @@ pub(crate) fn check_read(
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::raft::Payload;
-    use quorate_core::{Index, NodeId, StorageOp, Term};
+    use quorate_node::raft::Payload;
+    use quorate_node::{Index, NodeId, StorageOp, Term};
 
     use super::*;
     use crate::outcome::assert_violates;

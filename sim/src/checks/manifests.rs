@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_core::WallTime;
-use quorate_core::backup::{Manifest, ManifestName, Timeline};
-use quorate_core::configuration::Configuration;
+use quorate_node::WallTime;
+use quorate_node::backup::{Manifest, ManifestName, Timeline};
+use quorate_node::configuration::Configuration;
 
 use crate::outcome::{CheckResult, Violation, ensure};
 

@@ -1,9 +1,9 @@
 //! Checks that a node sends a message only after the state it depends on is durable.
 
-use quorate_core::raft::{Body, Message};
-use quorate_core::wire::ClusterPacket;
-use quorate_core::wire::{Hello, Packet};
-use quorate_core::{ClusterId, Index, LogId, NodeId, Term};
+use quorate_node::raft::{Body, Message};
+use quorate_node::wire::ClusterPacket;
+use quorate_node::wire::{Hello, Packet};
+use quorate_node::{ClusterId, Index, LogId, NodeId, Term};
 
 use super::Checks;
 use crate::disk::Directory;

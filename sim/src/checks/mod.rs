@@ -46,9 +46,9 @@ pub(crate) use sessions::{OperationIntent, RequestKey};
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::Configuration;
-use quorate_core::raft::{Raft, size_of_entry};
-use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
+use quorate_node::configuration::Configuration;
+use quorate_node::raft::{Raft, size_of_entry};
+use quorate_node::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use crate::outcome::{CheckResult, ensure};
 use crate::storage::Tier;

@@ -1,9 +1,9 @@
 //! A second implementation of quorums, independent of core's `Quorum` so that bugs there are
 //! detected.
 
-use quorate_core::NodeId;
-use quorate_core::configuration::QuorumRule;
-use quorate_core::raft::{Membership, VoterSet};
+use quorate_node::NodeId;
+use quorate_node::configuration::QuorumRule;
+use quorate_node::raft::{Membership, VoterSet};
 
 /// Whether and how a set of nodes forms a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -105,8 +105,8 @@ pub(crate) fn find_disjoint_quorums(
 mod tests {
     use std::collections::BTreeSet;
 
-    use quorate_core::ConfigVersion;
-    use quorate_core::raft::Quorum;
+    use quorate_node::ConfigVersion;
+    use quorate_node::raft::Quorum;
 
     use super::*;
 

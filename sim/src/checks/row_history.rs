@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use quorate_core::Index;
-use quorate_core::engine::memory::RowChange;
-use quorate_core::sql::Value;
+use quorate_node::Index;
+use quorate_node::engine::memory::RowChange;
+use quorate_node::sql::Value;
 
 /// The values of a row, each from the state with this number on.
 type Versions = Vec<(usize, Option<Value>)>;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::client::Layout;
-use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
+use quorate_node::client::Layout;
+use quorate_node::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use super::ShardKey;
 use super::{Checks, ShardContent};
@@ -178,7 +178,7 @@ impl Checks {
                 layout.version
             ));
         };
-        let expected = quorate_core::layout::from_config(config, |log| owners.get(&log).copied());
+        let expected = quorate_node::layout::from_config(config, |log| owners.get(&log).copied());
         if expected == *layout {
             return Ok(());
         }
@@ -216,8 +216,8 @@ impl Checks {
 mod tests {
     use super::*;
     use crate::outcome::assert_violates;
-    use quorate_core::DatabaseId;
-    use quorate_core::client::LayoutShard;
+    use quorate_node::DatabaseId;
+    use quorate_node::client::LayoutShard;
 
     fn layout(version: u64, term: u64, owner: u128) -> Layout {
         let shard = LayoutShard {

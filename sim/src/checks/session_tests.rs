@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::shard::{CachedResponse, ExecutedRequest, Session, SessionRecords};
-use quorate_core::sql::{
+use quorate_node::shard::{CachedResponse, ExecutedRequest, Session, SessionRecords};
+use quorate_node::sql::{
     Outcome, Position, Reply, RequestError, Rows, SessionId, SqlError, SqlErrorKind, UserId, Value,
 };
-use quorate_core::{Index, Term};
+use quorate_node::{Index, Term};
 
 use super::OperationIntent;
 use super::sessions::SessionModel;

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::Index;
-use quorate_core::shard::{CachedResponse, CopyIdentity, ExecutedRequest, Session, SessionRecords};
-use quorate_core::sql::{Position, Reply, RequestError, SessionId, SqlError, Value};
+use quorate_node::Index;
+use quorate_node::shard::{CachedResponse, CopyIdentity, ExecutedRequest, Session, SessionRecords};
+use quorate_node::sql::{Position, Reply, RequestError, SessionId, SqlError, Value};
 
 use super::sum_integers;
 use crate::hash::mix_bytes;

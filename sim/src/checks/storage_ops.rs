@@ -1,8 +1,8 @@
 //! Invariants of storage operations: durable state never regresses, and logs never disagree about
 //! an entry.
 
-use quorate_core::raft::{Entry, Membership, Payload};
-use quorate_core::{ClusterId, HardState, Index, LogId, StorageOp, Term};
+use quorate_node::raft::{Entry, Membership, Payload};
+use quorate_node::{ClusterId, HardState, Index, LogId, StorageOp, Term};
 
 use super::Checks;
 use super::quorum::find_disjoint_quorums;

@@ -1,7 +1,7 @@
 //! The periodic full sweep, which checks that committed entries are still on enough disks to
 //! survive any election.
 
-use quorate_core::{Index, LogId, NodeId};
+use quorate_node::{Index, LogId, NodeId};
 
 use super::quorum::is_quorum;
 use super::{Checks, Ledger};

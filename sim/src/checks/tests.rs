@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_core::configuration::{Addresses, ConfigCommand, Configuration, RemoveReason};
-use quorate_core::raft::{Body, Entry, Membership, Message, Payload, Snapshot, VoterSet};
-use quorate_core::wire::ClusterPacket;
-use quorate_core::wire::{Packet, PeerInfo};
-use quorate_core::{
+use quorate_node::configuration::{Addresses, ConfigCommand, Configuration, RemoveReason};
+use quorate_node::raft::{Body, Entry, Membership, Message, Payload, Snapshot, VoterSet};
+use quorate_node::wire::ClusterPacket;
+use quorate_node::wire::{Packet, PeerInfo};
+use quorate_node::{
     ClusterId, Command, ConfigVersion, HardState, Identity, Incarnation, Index, LogId, NodeId,
     PersistId, Recovered, StorageOp, Term,
 };
@@ -60,13 +60,13 @@ fn addresses() -> Addresses {
 
 fn bootstrap_command() -> ConfigCommand {
     ConfigCommand::Bootstrap {
-        secret: quorate_core::ClusterSecret::default(),
+        secret: quorate_node::ClusterSecret::default(),
         cluster: CLUSTER,
         group: "g".to_owned(),
         node: NodeId(1),
         name: "n1".to_owned(),
         addresses: addresses(),
-        incarnation: quorate_core::Incarnation::new(1, 1),
+        incarnation: quorate_node::Incarnation::new(1, 1),
         defaults: Box::default(),
         dissolved_from: Vec::new(),
     }
@@ -392,7 +392,7 @@ fn detects_welcome_sent_before_the_incarnation_is_durable() {
     let incarnation = Incarnation::new(1, 9);
     let welcome = Packet::Cluster(ClusterPacket::Welcome { incarnation });
     assert_violates(fixture.sends(1, 2, &welcome), "welcome-not-durable");
-    let record = quorate_core::PeerRecord { incarnation: Some(incarnation), ..Default::default() };
+    let record = quorate_node::PeerRecord { incarnation: Some(incarnation), ..Default::default() };
     fixture.store(1, vec![StorageOp::Peer { peer: NodeId(2), record }]);
     fixture.sends(1, 2, &welcome).expect("durable now");
 }
@@ -400,7 +400,7 @@ fn detects_welcome_sent_before_the_incarnation_is_durable() {
 fn info(cluster: ClusterId) -> Packet {
     Packet::Cluster(ClusterPacket::PeerInfo(PeerInfo {
         checksum: 0,
-        cluster_version: quorate_core::ClusterVersion::FIRST,
+        cluster_version: quorate_node::ClusterVersion::FIRST,
         cluster: Some(cluster),
         seeking: false,
         version: ConfigVersion(1),
@@ -514,7 +514,7 @@ fn detects_two_configurations_with_the_same_version() {
 #[test]
 fn detects_configuration_version_regression() {
     let create =
-        quorate_core::configuration::create_default_database("db", quorate_core::DatabaseId(1));
+        quorate_node::configuration::create_default_database("db", quorate_node::DatabaseId(1));
     let (mut fixture, newer) = committed(&[create]);
     let older =
         fixture.checks.config_ledger(CLUSTER).and_then(|l| l.version(ConfigVersion(1))).cloned();
@@ -528,7 +528,7 @@ fn detects_configuration_version_regression() {
 #[test]
 fn detects_acknowledged_command_without_effect() {
     let create =
-        quorate_core::configuration::create_default_database("db", quorate_core::DatabaseId(1));
+        quorate_node::configuration::create_default_database("db", quorate_node::DatabaseId(1));
     let (mut fixture, _) = committed(std::slice::from_ref(&create));
     let acknowledges = |fixture: &mut Fixture, version, command: &Command| {
         let since = ConfigVersion(1);

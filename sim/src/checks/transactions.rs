@@ -3,9 +3,9 @@
 //! A [`Transcript`] is replayed on the committed history by an interpreter of its own, so the check
 //! depends neither on the owner's journal nor on its engine.
 
-use quorate_core::engine::memory::RowChange;
-use quorate_core::sql::{Position, Predecessors, Response, Rows, Statement, Value};
-use quorate_core::{Index, Term};
+use quorate_node::engine::memory::RowChange;
+use quorate_node::sql::{Position, Predecessors, Response, Rows, Statement, Value};
+use quorate_node::{Index, Term};
 
 use super::content::ShardContent;
 use super::row_history::RowHistory;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{Configuration, PlacementEntry, Role, ShardRef};
-use quorate_core::raft::{Membership, Payload};
-use quorate_core::{NodeId, Term};
+use quorate_node::configuration::{Configuration, PlacementEntry, Role, ShardRef};
+use quorate_node::raft::{Membership, Payload};
+use quorate_node::{NodeId, Term};
 
 use super::Ledger;
 use super::copies::masters;

@@ -8,13 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::shard::{CopyHash, StageId};
-use quorate_core::sql::{
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::shard::{CopyHash, StageId};
+use quorate_node::sql::{
     Consistency, IdempotencyKey, Position, Reply, RequestError, Rows, SessionId, SqlErrorKind,
     Value,
 };
-use quorate_core::{ClusterId, Index, LogId};
+use quorate_node::{ClusterId, Index, LogId};
 
 use super::ShardKey;
 use super::{Checks, Ledger, OperationIntent, RequestKey, sum_integers};

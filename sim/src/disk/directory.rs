@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::raft::{Entry, LogRead, Payload, UnreadableEntry};
-use quorate_core::shard::StageId;
-use quorate_core::{
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::raft::{Entry, LogRead, Payload, UnreadableEntry};
+use quorate_node::shard::StageId;
+use quorate_node::{
     Incarnation, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term, Window,
 };
 
@@ -499,8 +499,8 @@ fn apply_in_place(durable: &mut Recovered, op: &StorageOp) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::HardState;
-    use quorate_core::raft::{Payload, Snapshot};
+    use quorate_node::HardState;
+    use quorate_node::raft::{Payload, Snapshot};
 
     use super::*;
 

@@ -6,7 +6,7 @@ mod shadow;
 pub(crate) use directory::{Batch, DirId, Directory, DirectoryBackup};
 pub(crate) use shadow::{EntrySummary, LogChange, ShadowLog};
 
-use quorate_core::{Index, LogId, NodeId, Term};
+use quorate_node::{Index, LogId, NodeId, Term};
 
 /// All data directories ever created in a run.
 #[derive(Debug, Default)]

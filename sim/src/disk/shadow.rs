@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_core::raft::{Entry, Membership, Payload};
-use quorate_core::shard::{is_chunk, is_mark};
-use quorate_core::{ClusterId, HardState, Index, LogId, Recovered, StorageOp, Term};
+use quorate_node::raft::{Entry, Membership, Payload};
+use quorate_node::shard::{is_chunk, is_mark};
+use quorate_node::{ClusterId, HardState, Index, LogId, Recovered, StorageOp, Term};
 
 use crate::hash::{mix, mix_bytes};
 
@@ -307,8 +307,8 @@ impl ShadowLog {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::raft::Snapshot;
-    use quorate_core::{ConfigVersion, NodeId};
+    use quorate_node::raft::Snapshot;
+    use quorate_node::{ConfigVersion, NodeId};
 
     use super::*;
 

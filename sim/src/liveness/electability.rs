@@ -1,6 +1,6 @@
 //! Determines from the disks whether a log can still elect a leader.
 
-use quorate_core::NodeId;
+use quorate_node::NodeId;
 
 use crate::checks::quorum::is_quorum;
 use crate::disk::ShadowLog;

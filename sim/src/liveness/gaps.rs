@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::NodeId;
-use quorate_core::configuration::{Configuration, Role, ServerStatus, ShardRef};
-use quorate_core::node::Subject;
+use quorate_node::NodeId;
+use quorate_node::Subject;
+use quorate_node::configuration::{Configuration, Role, ServerStatus, ShardRef};
 
 use crate::checks::votes::fatal_failures;
 

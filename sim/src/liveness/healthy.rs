@@ -7,10 +7,10 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{Configuration, CopyStatus, ServerStatus, ShardRef};
-use quorate_core::node::Cause;
-use quorate_core::raft::VoterSet;
-use quorate_core::{LogId, NodeId, Standing, State};
+use quorate_node::Cause;
+use quorate_node::configuration::{Configuration, CopyStatus, ServerStatus, ShardRef};
+use quorate_node::raft::VoterSet;
+use quorate_node::{LogId, NodeId, Standing, State};
 
 use super::{Observation, RunningServer, gaps};
 use crate::checks::Ledger;

@@ -13,7 +13,7 @@ pub(crate) mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{ClusterId, NodeId, Status};
+use quorate_node::{ClusterId, NodeId, Status};
 
 use crate::checks::Checks;
 use crate::disk::Directory;

@@ -1,9 +1,9 @@
 //! The requirements for a run that has exceeded its fault budget: every server says what does
 //! not work, reports no outage where there is none, and gives no harmful advice.
 
-use quorate_core::configuration::{Absorption, ShardRef};
-use quorate_core::node::{Blocked, Cause, Condition, ShardName, StuckShard, Subject};
-use quorate_core::{ClusterId, Standing};
+use quorate_node::configuration::{Absorption, ShardRef};
+use quorate_node::{Blocked, Cause, Condition, ShardName, StuckShard, Subject};
+use quorate_node::{ClusterId, Standing};
 
 use super::electability::can_elect;
 use super::{Observation, RunningServer};

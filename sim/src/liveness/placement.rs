@@ -1,7 +1,7 @@
 //! Where the copies of a healthy cluster must have ended up.
 
-use quorate_core::NodeId;
-use quorate_core::configuration::{PlacementEntry, Role, Server, ServerStatus, ShardRef};
+use quorate_node::NodeId;
+use quorate_node::configuration::{PlacementEntry, Role, Server, ServerStatus, ShardRef};
 
 /// Whether the shard's move into the zone in which it commits has to wait for a further server there.
 ///

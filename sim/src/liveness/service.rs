@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::{Server, ServerStatus};
-use quorate_core::node::{Cause, Condition};
-use quorate_core::sql::{Reply, SqlErrorKind};
-use quorate_core::{ConfigVersion, LogId};
+use quorate_node::configuration::{Server, ServerStatus};
+use quorate_node::sql::{Reply, SqlErrorKind};
+use quorate_node::{Cause, Condition};
+use quorate_node::{ConfigVersion, LogId};
 
 use super::RunningServer;
 use crate::network::MS;

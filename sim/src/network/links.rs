@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use quorate_core::wire::PacketKind;
-use quorate_core::{LinkId, NodeId};
+use quorate_node::wire::PacketKind;
+use quorate_node::{LinkId, NodeId};
 
 use super::{MS, Network};
 use crate::queue::Queue;

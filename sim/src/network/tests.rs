@@ -1,8 +1,8 @@
 //! Tests of the simulated network's ordering and failure behaviour.
 
 use bytes::Bytes;
-use quorate_core::NodeId;
-use quorate_core::wire::PacketKind;
+use quorate_node::NodeId;
+use quorate_node::wire::PacketKind;
 
 use super::{CloseNotice, LinkRef, MS, Network, Partition, StreamPacket, address};
 use crate::plan::Plan;

@@ -1,8 +1,8 @@
 //! Scheduled actions: faults and operator requests. Each action carries all its randomly drawn
 //! parameters, so it can be replayed on its own.
 
-use quorate_core::configuration::{DatabaseRules, Registration, Role, ShardRules};
-use quorate_core::marks::Mark;
+use quorate_node::configuration::{DatabaseRules, Registration, Role, ShardRules};
+use quorate_node::marks::Mark;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::databases::SHARDS;
@@ -289,7 +289,7 @@ pub enum Action {
     #[serde(rename = "RotLog")]
     CorruptLog { host: usize, which: usize, back: usize, more: usize, records: bool },
     /// Installs a trigger that takes the action `strike` against the next node to reach a coverage
-    /// mark of [`quorate_core::marks`], after skipping `skip` occurrences.
+    /// mark of [`quorate_node::marks`], after skipping `skip` occurrences.
     #[serde(rename = "Ambush")]
     Trigger {
         #[serde(deserialize_with = "mark")]

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_core::backup::BackupSettings;
-use quorate_core::configuration::RecipientKeys;
+use quorate_node::backup::BackupSettings;
+use quorate_node::configuration::RecipientKeys;
 
 use super::zero_or_up_to;
 use crate::random::{RngStream, SimRng};

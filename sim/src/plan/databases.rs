@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::Window;
-use quorate_core::configuration::{
+use quorate_node::Window;
+use quorate_node::configuration::{
     DatabaseRules, ExecutionMode, MAIN, PlacementRule, QuorumRule, Role, Settings, ShardRules,
     SqlSettings, WILDCARD,
 };
-use quorate_core::shard::ShardLimits;
+use quorate_node::shard::ShardLimits;
 
 use super::{FeedPlan, HostPlan, SessionPlan, SmallLimits, knobs, zero_or_up_to};
 use crate::network::MS;

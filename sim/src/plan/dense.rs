@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use quorate_core::backup::BackupSettings;
-use quorate_core::configuration::Registration::{Dynamic, Static};
-use quorate_core::configuration::{DatabaseRules, MAIN, PlacementRule};
-use quorate_core::shard::ShardLimits;
+use quorate_node::backup::BackupSettings;
+use quorate_node::configuration::Registration::{Dynamic, Static};
+use quorate_node::configuration::{DatabaseRules, MAIN, PlacementRule};
+use quorate_node::shard::ShardLimits;
 
 use super::schedule::ActionGenerator;
 use super::{

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::client::{ClientConfig, ClientLimits, ServiceLimits, Strategy};
-use quorate_core::configuration::{MAIN, QuorumRule};
-use quorate_core::sql::Consistency;
+use quorate_node::client::{ClientConfig, ClientLimits, ServiceLimits, Strategy};
+use quorate_node::configuration::{MAIN, QuorumRule};
+use quorate_node::sql::Consistency;
 
 use self::AppWorkload::{Appends, Bank, Counters, Registers};
 use super::databases::SHARDS;
@@ -64,11 +64,11 @@ pub struct AppPlan {
     pub start_at: u64,
     /// The maximum number of requests that the client accepts at once.
     pub requests_max: usize,
-    /// The interval between pings: [`quorate_core::client::ClientConfig::ping_interval`].
+    /// The interval between pings: [`quorate_node::client::ClientConfig::ping_interval`].
     pub ping: Duration,
-    /// How long a connection may be silent: [`quorate_core::client::ClientConfig::idle_timeout`].
+    /// How long a connection may be silent: [`quorate_node::client::ClientConfig::idle_timeout`].
     pub idle_timeout: Duration,
-    /// The longest delay between retries: [`quorate_core::client::ClientConfig::backoff_max`].
+    /// The longest delay between retries: [`quorate_node::client::ClientConfig::backoff_max`].
     pub backoff_max: Duration,
     /// The drift of its clock in parts per million.
     pub drift_ppm: i32,

@@ -1,6 +1,6 @@
 //! The change feed of a run's databases, and its consumers.
 
-use quorate_core::feed::FeedSettings;
+use quorate_node::feed::FeedSettings;
 
 use crate::checks::workloads::{BANK, REGISTERS};
 use crate::random::SimRng;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
-use quorate_core::configuration::{AutoRemove, Defaults, Registration, Role};
+use quorate_node::configuration::{AutoRemove, Defaults, Registration, Role};
 
 use crate::network::{MS, address};
 use crate::random::{RngStream, SimRng};

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::client::{ClientLimits, ServiceLimits};
-use quorate_core::node::ClusterLimits;
-use quorate_core::node::NodeLimits;
-use quorate_core::shard::ShardLimits;
-use quorate_core::{Limits, Window};
+use quorate_node::ClusterLimits;
+use quorate_node::NodeLimits;
+use quorate_node::client::{ClientLimits, ServiceLimits};
+use quorate_node::shard::ShardLimits;
+use quorate_node::{Limits, Window};
 
 use super::Plan;
 use crate::hash::mix;

@@ -4,7 +4,7 @@
 //! If all faults ended, a cluster that only waits for them to end would pass. One plan in eight
 //! instead makes all servers equally slow.
 
-use quorate_core::configuration::{DatabaseRules, MAIN};
+use quorate_node::configuration::{DatabaseRules, MAIN};
 
 use super::schedule::ActionGenerator;
 use super::{Action, AppWorkload, ClientPlan, ClientWorkload, Plan};

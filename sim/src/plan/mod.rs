@@ -48,10 +48,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use quorate_core::configuration::Defaults;
-use quorate_core::node::ClusterLimits;
-use quorate_core::node::NodeLimits;
-use quorate_core::{Limits, Timings};
+use quorate_node::ClusterLimits;
+use quorate_node::NodeLimits;
+use quorate_node::configuration::Defaults;
+use quorate_node::{Limits, Timings};
 
 use crate::network::MS;
 use crate::random::{MILLION, RngStream, SimRng};
@@ -336,7 +336,7 @@ impl Plan {
             plan.disk_bytes = Some(space.pick(&[48_000, 96_000, 256_000]));
             if space.one_in(2) {
                 // Only a lack of space makes these logs short.
-                let defaults = quorate_core::shard::ShardLimits::default();
+                let defaults = quorate_node::shard::ShardLimits::default();
                 plan.limits.retain_bytes = defaults.retain_bytes;
                 plan.limits.retain_bytes_max = defaults.retain_bytes_max;
             }

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use quorate_core::configuration::{MAIN, Registration};
-use quorate_core::shard::ShardLimits;
+use quorate_node::configuration::{MAIN, Registration};
+use quorate_node::shard::ShardLimits;
 use serde::{Deserialize, Serialize};
 
 use super::case::disable_random_fault;

@@ -2,7 +2,7 @@
 //! lifecycle.
 
 use clap::ValueEnum;
-use quorate_core::configuration::{Registration, Role};
+use quorate_node::configuration::{Registration, Role};
 
 use super::{Action, AppPlan, AppWorkload, FailoverPlan, OperatorRequest, Plan, ScheduledAction};
 use crate::network::MS;

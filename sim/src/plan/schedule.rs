@@ -1,10 +1,10 @@
 //! Generates the schedule of a run: a list of timed faults and operator requests that can be saved,
 //! edited and shrunk.
 
-use quorate_core::configuration::{Registration, Role};
+use quorate_node::configuration::{Registration, Role};
 use serde::{Deserialize, Serialize};
 
-use quorate_core::configuration::DatabaseRules;
+use quorate_node::configuration::DatabaseRules;
 
 use super::databases::{DATABASES, SHARDS, rules, shard_rules};
 use super::{

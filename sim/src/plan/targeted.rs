@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::MAIN;
-use quorate_core::marks::Mark;
+use quorate_node::configuration::MAIN;
+use quorate_node::marks::Mark;
 
 use super::schedule::ActionGenerator;
 use super::{

@@ -1,6 +1,6 @@
 //! Describes actions, hosts and durations in words.
 
-use quorate_core::configuration::{Registration, Role};
+use quorate_node::configuration::{Registration, Role};
 
 use super::{
     Action, CrashPoint, DatabaseRequest, HostPlan, OperatorRequest, RestoreSource, SwapStep,

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::configuration::RecoveredContent;
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, Fault, Reader as _, SqlLimits, Work};
-use quorate_core::node::DirectRead;
-use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, StageId};
-use quorate_core::sql::{Position, Response};
-use quorate_core::transfer::{CopyCall, CopyResult};
-use quorate_core::{Generation, Identity, LogId, NodeId, Recovered};
+use quorate_node::DirectRead;
+use quorate_node::configuration::RecoveredContent;
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::engine::{Engine as _, Fault, Reader as _, SqlLimits, Work};
+use quorate_node::shard::{EngineCall, EngineCallKind, EngineResponse, StageId};
+use quorate_node::sql::{Position, Response};
+use quorate_node::transfer::{CopyCall, CopyResult};
+use quorate_node::{Generation, Identity, LogId, NodeId, Recovered};
 
 use super::shard_files::ShardFiles;
 use super::{Context, CopyId, CopyImage, Damage, Edit, Ending, InjectedFault, Tier, Volume};

@@ -13,14 +13,14 @@ mod shard_files;
 
 use std::fmt::Debug;
 
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Effect, Engine, Fault, Work};
-use quorate_core::node::DirectRead;
-use quorate_core::raft::{Entry, LogRead, UnreadableEntry};
-use quorate_core::shard::{EngineCall, EngineResponse, StageId};
-use quorate_core::sql::{Position, Response, Statement, Value};
-use quorate_core::transfer::{CopyCall, CopyResult};
-use quorate_core::{Generation, Identity, Index, LogId, Recovered, StorageOp, Window};
+use quorate_node::DirectRead;
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::engine::{Effect, Engine, Fault, Work};
+use quorate_node::raft::{Entry, LogRead, UnreadableEntry};
+use quorate_node::shard::{EngineCall, EngineResponse, StageId};
+use quorate_node::sql::{Position, Response, Statement, Value};
+use quorate_node::transfer::{CopyCall, CopyResult};
+use quorate_node::{Generation, Identity, Index, LogId, Recovered, StorageOp, Window};
 
 use crate::counts::Counts;
 use crate::outcome::{CheckResult, Violation};
@@ -327,7 +327,7 @@ pub trait LogStore {
     /// like a torn write.
     fn corrupt(&mut self, log: LogId, entries: &[Index], context: &mut Context<'_>) -> bool;
 
-    /// Frees disk space, as [`quorate_core::Output::ReclaimSpace`] asks.
+    /// Frees disk space, as [`quorate_node::Output::ReclaimSpace`] asks.
     fn reclaim(&mut self, spare_bytes: u64);
 
     /// Sets the size of the disk and the part that other programs take, and returns how much the

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::Generation;
-use quorate_core::engine::Engine as _;
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::transfer::memory::MemoryFiles;
-use quorate_core::transfer::{CopyCall, CopyResult};
+use quorate_node::Generation;
+use quorate_node::engine::Engine as _;
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::transfer::memory::MemoryFiles;
+use quorate_node::transfer::{CopyCall, CopyResult};
 
 use crate::random::SimRng;
 

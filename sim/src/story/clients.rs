@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::NodeId;
-use quorate_core::client::{Event, Layout};
+use quorate_node::NodeId;
+use quorate_node::client::{Event, Layout};
 
 use super::{Narrator, Topic, Writer};
 use crate::plan::words::{duration, list};

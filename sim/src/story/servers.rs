@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_core::configuration::{Configuration, CopyStatus, Registration, ServerStatus};
-use quorate_core::shard::{CopyHash, Verdict};
-use quorate_core::{ClusterEvent, ClusterId, Event, LogId, Node, NodeId, State, StopReason, Term};
+use quorate_node::configuration::{Configuration, CopyStatus, Registration, ServerStatus};
+use quorate_node::shard::{CopyHash, Verdict};
+use quorate_node::{ClusterEvent, ClusterId, Event, LogId, Node, NodeId, State, StopReason, Term};
 
 use super::{Narrator, Topic, Writer};
 use crate::network::{PORT, host_at};

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::LogId;
+use quorate_node::LogId;
 use serde::Serialize;
 
 use super::event::Lane;

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use quorate_core::ClusterError;
-use quorate_core::sql::{Reply, RequestError};
-use quorate_core::{CommandError, LogId, NodeId};
+use quorate_node::ClusterError;
+use quorate_node::sql::{Reply, RequestError};
+use quorate_node::{CommandError, LogId, NodeId};
 
 use crate::plan::Action;
 
@@ -156,13 +156,13 @@ impl TraceEvent<'_> {
     }
 }
 
-impl From<&quorate_core::CommandReply> for RequestOutcome {
-    fn from(reply: &quorate_core::CommandReply) -> Self {
+impl From<&quorate_node::CommandReply> for RequestOutcome {
+    fn from(reply: &quorate_node::CommandReply) -> Self {
         match reply {
-            quorate_core::CommandReply::Failed(CommandError::Cluster(
+            quorate_node::CommandReply::Failed(CommandError::Cluster(
                 ClusterError::OutcomeUnknown,
             )) => Self::Unknown,
-            quorate_core::CommandReply::Failed(_) => Self::Failed,
+            quorate_node::CommandReply::Failed(_) => Self::Failed,
             _ => Self::Done,
         }
     }

@@ -1,10 +1,10 @@
 //! Summarizes messages for the viewer: their kind, and their term, index and other key numbers.
 
-use quorate_core::client::{ToClient, ToServer};
-use quorate_core::raft::{Body, Message};
-use quorate_core::wire::ClusterPacket;
-use quorate_core::wire::Packet;
-use quorate_core::{Index, LogId, Term};
+use quorate_node::client::{ToClient, ToServer};
+use quorate_node::raft::{Body, Message};
+use quorate_node::wire::ClusterPacket;
+use quorate_node::wire::Packet;
+use quorate_node::{Index, LogId, Term};
 
 /// The classes of messages that the viewer shows and hides together, most important first.
 pub(super) const CLASSES: [&str; 10] = [

@@ -5,7 +5,7 @@ use std::fmt;
 use std::fmt::Write as _;
 use std::num::NonZeroU32;
 
-use quorate_core::{LogId, NodeId};
+use quorate_node::{LogId, NodeId};
 
 use super::event::{EventKind, Lane, RequestOutcome, RequestRef, TraceEvent};
 use super::message::MessageInfo;

@@ -1,8 +1,8 @@
 //! Records changes in each node's Raft role, term and copy status, per log.
 
-use quorate_core::configuration::CopyStatus;
-use quorate_core::raft::{Raft, Role};
-use quorate_core::{LogId, Node, Term};
+use quorate_node::configuration::CopyStatus;
+use quorate_node::raft::{Raft, Role};
+use quorate_node::{LogId, Node, Term};
 
 use super::Recording;
 

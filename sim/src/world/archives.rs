@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{Configuration, Database};
-use quorate_core::node::ArchivedShard;
-use quorate_core::{ClusterId, Command, Index};
+use quorate_node::ArchivedShard;
+use quorate_node::configuration::{Configuration, Database};
+use quorate_node::{ClusterId, Command, Index};
 
 use super::World;
 use crate::checks::{ShardContent, damage};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::sql::{IdempotencyKey, Op, Request, Statements};
+use quorate_node::sql::{IdempotencyKey, Op, Request, Statements};
 
 use super::World;
 use super::clients::PendingRequest;

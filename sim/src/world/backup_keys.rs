@@ -1,11 +1,11 @@
 //! The keys of the continuous backup: hosts whose flags differ, an operator who changes the keys,
 //! and the checks that uploads follow the cluster's setting.
 
-use quorate_core::backup::{BackupCall, BackupOp};
-use quorate_core::configuration::{
+use quorate_node::Cause;
+use quorate_node::backup::{BackupCall, BackupOp};
+use quorate_node::configuration::{
     ConfigCommand, HostCommand, HostState, RecipientKeys, RecipientSource,
 };
-use quorate_core::node::Cause;
 
 use super::World;
 use super::console::Console;

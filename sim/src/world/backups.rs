@@ -7,13 +7,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::backup::{
+use quorate_node::backup::{
     BackupCall, BackupOp, BackupOutput, BackupResult, Manifest, SnapshotName, Timeline, Verdict,
 };
-use quorate_core::configuration::HostState;
+use quorate_node::configuration::HostState;
 
-use quorate_core::engine::Fault;
-use quorate_core::{ClusterId, Index, Input, LogId, Term, WallTime};
+use quorate_node::engine::Fault;
+use quorate_node::{ClusterId, Index, Input, LogId, Term, WallTime};
 
 use super::wall_clocks::WrongClockState;
 use super::{ProcessId, SimEvent, World};

@@ -12,10 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::{Configuration, Role, ServerStatus, ShardRef};
-use quorate_core::node::ShardName;
-use quorate_core::raft::{Membership, VoterSet};
-use quorate_core::{Command, ConfigVersion, LogId, NodeId, Standing};
+use quorate_node::ShardName;
+use quorate_node::configuration::{Configuration, Role, ServerStatus, ShardRef};
+use quorate_node::raft::{Membership, VoterSet};
+use quorate_node::{Command, ConfigVersion, LogId, NodeId, Standing};
 
 use super::follow_up::lift_restriction;
 use super::{Probe, World};

@@ -6,8 +6,8 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use quorate_core::connection::{Connection, ConnectionError, Transport};
-use quorate_core::sql::{
+use quorate_node::connection::{Connection, ConnectionError, Transport};
+use quorate_node::sql::{
     Applied, Op, Response, Rows, Statement, Statements, TransactionKey, TransactionMode,
 };
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::configuration::{ExecutionMode, SqlSettings};
-use quorate_core::engine::Work;
-use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Rows, Statements};
-use quorate_core::{Command, CommandId, LinkId, LogId};
+use quorate_node::configuration::{ExecutionMode, SqlSettings};
+use quorate_node::engine::Work;
+use quorate_node::sql::{Op, Position, Reply, Request, RequestError, Response, Rows, Statements};
+use quorate_node::{Command, CommandId, LinkId, LogId};
 
 use super::fresh_reads::FreshRead;
 use super::interactive::Transfers;

@@ -1,9 +1,9 @@
 //! What an operator can ask a running node. Checks use this instead of the node itself, so that
 //! they cannot come to depend on its internal state.
 
-use quorate_core::configuration::Configuration;
-use quorate_core::node::{Condition, NotReady, ReadyFor};
-use quorate_core::{Node, State};
+use quorate_node::configuration::Configuration;
+use quorate_node::{Condition, NotReady, ReadyFor};
+use quorate_node::{Node, State};
 
 use super::World;
 use crate::disk::Directory;

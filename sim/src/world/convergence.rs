@@ -1,7 +1,7 @@
 //! The fault-free phase at the end of a run, in which the cluster must converge by a deadline.
 
-use quorate_core::LogId;
-use quorate_core::node::Cause;
+use quorate_node::Cause;
+use quorate_node::LogId;
 
 use super::{SimEvent, World};
 use crate::checks::Ledger;
@@ -89,7 +89,7 @@ impl World {
     fn convergence_timeout(&self) -> u64 {
         let timings = &self.plan.timings;
         let remove_ms = match self.plan.defaults.auto_remove {
-            quorate_core::configuration::AutoRemove::AfterMs(ms) => ms,
+            quorate_node::configuration::AutoRemove::AfterMs(ms) => ms,
             _ => 0,
         };
         let total_ms = self.network.plan.give_up_ms

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::shard::ShardLimits;
-use quorate_core::sql::Reply;
-use quorate_core::{CopyTrust, Generation, LogId, Node, NodeId, Standing};
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::shard::ShardLimits;
+use quorate_node::sql::Reply;
+use quorate_node::{CopyTrust, Generation, LogId, Node, NodeId, Standing};
 
 use super::World;
 use super::budget::Loss;
@@ -235,7 +235,7 @@ impl World {
 }
 
 /// Whether an engine has refused an entry because one of its rows has another value.
-pub(super) fn is_rejection(fault: &quorate_core::engine::Fault) -> bool {
-    use quorate_core::engine::Fault;
+pub(super) fn is_rejection(fault: &quorate_node::engine::Fault) -> bool {
+    use quorate_node::engine::Fault;
     matches!(fault, Fault::Conflict { reason, .. } if reason.ends_with("unexpected value"))
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_core::shard::EngineCallKind;
-use quorate_core::sql::{Op, Reply, RequestError};
+use quorate_node::shard::EngineCallKind;
+use quorate_node::sql::{Op, Reply, RequestError};
 
 use super::World;
 use super::clients::PendingRequest;

@@ -1,9 +1,9 @@
 //! Delivers an input to a node, executes the resulting outputs, and checks the node's new Raft
 //! state.
 
-use quorate_core::ClusterInput;
-use quorate_core::backup::BackupOp;
-use quorate_core::{Index, Input, LogId, Term};
+use quorate_node::ClusterInput;
+use quorate_node::backup::BackupOp;
+use quorate_node::{Index, Input, LogId, Term};
 
 use super::{NEVER, ObservedRaftState, World};
 use crate::checks::quorum::QuorumResult;

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use quorate_core::configuration::ShardQueries as _;
-use quorate_core::engine::Work;
-use quorate_core::node::DirectRead;
-use quorate_core::sql::{Consistency, Op, Request, Statements};
-use quorate_core::{CommandId, Input, LogId, Output};
+use quorate_node::DirectRead;
+use quorate_node::configuration::ShardQueries as _;
+use quorate_node::engine::Work;
+use quorate_node::sql::{Consistency, Op, Request, Statements};
+use quorate_node::{CommandId, Input, LogId, Output};
 
 use super::fresh_reads::has_linearizable_reads;
 use super::{ProcessId, SimEvent, World};
@@ -87,7 +87,7 @@ impl World {
         };
         let now = self.hosts[host].clock.local(self.now);
         let Some(read) = self.hosts[host].permits.admit(now, &request) else { return Ok(()) };
-        ensure(read.at_least() >= acknowledged, "stale-read-permitted", || {
+        ensure(read.at_least >= acknowledged, "stale-read-permitted", || {
             format!("host {host} admits {read:?}, but entry {acknowledged} has been acknowledged")
         })
     }

@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_core::configuration::Configuration;
-use quorate_core::engine::Fault;
-use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
-use quorate_core::sql::{Outcome, Position, SqlError};
-use quorate_core::{ClusterInput, Generation, Index, Input, LogId, Term, Usage};
+use quorate_node::configuration::Configuration;
+use quorate_node::engine::Fault;
+use quorate_node::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
+use quorate_node::sql::{Outcome, Position, SqlError};
+use quorate_node::{ClusterInput, Generation, Index, Input, LogId, Term, Usage};
 
 use super::damage::is_rejection;
 use super::fatal_requests::executed_by;

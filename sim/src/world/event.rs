@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use quorate_core::backup::BackupResult;
-use quorate_core::raft::LogRead;
-use quorate_core::shard::EngineCall;
-use quorate_core::{DialError, LogId};
+use quorate_node::backup::BackupResult;
+use quorate_node::raft::LogRead;
+use quorate_node::shard::EngineCall;
+use quorate_node::{DialError, LogId};
 
 use super::FailoverEvent;
 use super::backups::StoreRequest;
@@ -69,7 +69,7 @@ pub(crate) enum SimEvent {
     /// An operator who has begun to drain a server asks this host for the progress.
     AwaitDrain(usize),
     /// The import of this database checks whether it can continue.
-    ImportStep(quorate_core::DatabaseId),
+    ImportStep(quorate_node::DatabaseId),
     /// A consumer of a change feed may send its next read.
     ConsumerTurn(usize),
     /// An exactly-once operation is due for its next attempt, unless a later turn was scheduled.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::Work;
-use quorate_core::shard::EngineCallKind;
-use quorate_core::sql::{Statement, Suspects, Value};
+use quorate_node::engine::Work;
+use quorate_node::shard::EngineCallKind;
+use quorate_node::sql::{Statement, Suspects, Value};
 
 use super::World;
 use crate::counts::Count;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::memory::MemoryEngine;
+use quorate_node::engine::memory::MemoryEngine;
 
-use quorate_core::shard::CopyIdentity;
-use quorate_core::space::DiskSpace;
-use quorate_core::{Generation, LogId, Node, RecoveredLog};
+use quorate_node::shard::CopyIdentity;
+use quorate_node::space::DiskSpace;
+use quorate_node::{Generation, LogId, Node, RecoveredLog};
 
 use super::budget::Loss;
 use super::fault_record::Trouble;

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use quorate_core::configuration::SqlSettings;
-use quorate_core::engine::Work;
-use quorate_core::feed::{Cursor, FeedError, FeedPosition, SnapshotCursor, SnapshotPart, Start};
-use quorate_core::sql::{Reply, Request, Statements};
-use quorate_core::{CommandId, Index};
+use quorate_node::configuration::SqlSettings;
+use quorate_node::engine::Work;
+use quorate_node::feed::{Cursor, FeedError, FeedPosition, SnapshotCursor, SnapshotPart, Start};
+use quorate_node::sql::{Reply, Request, Statements};
+use quorate_node::{CommandId, Index};
 
 use super::outputs::DeferredCheck;
 use super::{Probe, SimEvent, World};
@@ -187,7 +187,7 @@ impl World {
         let ledger = ledger.expect("a known shard");
         let has_cause = match error {
             FeedError::Request(_) if error.is_transient() => return Ok(()),
-            FeedError::Request(quorate_core::sql::RequestError::Sql(_)) => {
+            FeedError::Request(quorate_node::sql::RequestError::Sql(_)) => {
                 return Err(Violation::new(
                     "feed-unreadable",
                     format!("consumer {index}: {error}"),

@@ -3,11 +3,11 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::engine::Fault;
-use quorate_core::shard::{CopyIdentity, StageId};
+use quorate_node::engine::Fault;
+use quorate_node::shard::{CopyIdentity, StageId};
 
-use quorate_core::transfer::{CopyCall, CopyResult, StageSelector};
-use quorate_core::{Input, LogId};
+use quorate_node::transfer::{CopyCall, CopyResult, StageSelector};
+use quorate_node::{Input, LogId};
 
 use super::{ProcessId, SimEvent, World};
 use crate::counts::Count;

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     AutoRemove, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN, PlacementEntry,
     QuorumRule, Registration, Role, Server, ServerStatus, Settings, ShardRef, SqlSettings,
 };
-use quorate_core::{ClusterId, Command, DatabaseId, LogId, NodeId};
+use quorate_node::{ClusterId, Command, DatabaseId, LogId, NodeId};
 
 use super::World;
 use crate::checks::quorum::copies_needed;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use quorate_core::Index;
-use quorate_core::configuration::{MAIN, ShardQueries as _, ShardRef};
-use quorate_core::sql::{Consistency, Op, Reply, Request, Statements};
+use quorate_node::Index;
+use quorate_node::configuration::{MAIN, ShardQueries as _, ShardRef};
+use quorate_node::sql::{Consistency, Op, Reply, Request, Statements};
 
 use super::World;
 use super::outputs::DeferredCheck;

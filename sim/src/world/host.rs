@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use quorate_core::{
+use quorate_node::{
     ConfigVersion, Generation, Index, Input, LinkId, LogId, Node, NodeId, Term, Time,
 };
 
@@ -48,7 +48,7 @@ pub(crate) struct Host {
     /// The node, while the process is running.
     pub node: Option<Node>,
     /// The last state that the running node has reported.
-    pub state: Option<quorate_core::State>,
+    pub state: Option<quorate_node::State>,
     /// The number of times that the host has been started.
     pub boot: u32,
     /// Whether the process is paused.
@@ -77,7 +77,7 @@ pub(crate) struct Host {
     /// The engine of each open copy.
     pub engines: BTreeMap<LogId, SimEngine>,
     /// The reads that the node lets its driver run directly.
-    pub permits: quorate_core::node::ReadPermits,
+    pub permits: quorate_node::ReadPermits,
     /// The processes that read the node's copies themselves.
     pub applications: super::local_reads::Applications,
     /// The pending file operations of each copy.

@@ -22,9 +22,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_core::connection::{Connection, ConnectionError};
-use quorate_core::shard::ShardLimits;
-use quorate_core::sql::{
+use quorate_node::connection::{Connection, ConnectionError};
+use quorate_node::shard::ShardLimits;
+use quorate_node::sql::{
     Consistency, Loss, Op, Predecessors, Reply, Request, RequestError, Response, Rows, Statement,
     Statements, StepCount, TransactionId, TransactionKey, TransactionMode,
 };

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::configuration::{Caller, PasswordHash};
-use quorate_core::engine::Work;
-use quorate_core::sql::{Op, Reply, Request, RequestError};
-use quorate_core::{CommandId, Input};
+use quorate_node::configuration::{Caller, PasswordHash};
+use quorate_node::engine::Work;
+use quorate_node::sql::{Op, Reply, Request, RequestError};
+use quorate_node::{CommandId, Input};
 
 use super::World;
 use crate::counts::Count;

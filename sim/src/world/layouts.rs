@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::node::State;
+use quorate_node::State;
 
 use super::World;
 

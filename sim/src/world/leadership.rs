@@ -1,11 +1,11 @@
 //! Tracks which logs each node leads and whom it hears from, for the [`Leadership`] checks.
 
-use quorate_core::engine::{SqlLimits, WriteRights};
-use quorate_core::raft::{Message, Raft};
-use quorate_core::sql::Reply;
-use quorate_core::wire::ClusterPacket;
-use quorate_core::wire::Packet;
-use quorate_core::{LogId, Node, NodeId, State};
+use quorate_node::engine::{SqlLimits, WriteRights};
+use quorate_node::raft::{Message, Raft};
+use quorate_node::sql::Reply;
+use quorate_node::wire::ClusterPacket;
+use quorate_node::wire::Packet;
+use quorate_node::{LogId, Node, NodeId, State};
 
 use super::clients::IssuedRequest;
 use super::outputs::DeferredCheck;

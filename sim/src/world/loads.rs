@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::configuration::{ConfigCommand, DatabaseRules};
-use quorate_core::sql::Reply;
-use quorate_core::{Command, CommandReply, DatabaseId};
+use quorate_node::configuration::{ConfigCommand, DatabaseRules};
+use quorate_node::sql::Reply;
+use quorate_node::{Command, CommandReply, DatabaseId};
 
 use super::clients::PendingRequest;
 use super::{ProcessId, SimEvent, World};

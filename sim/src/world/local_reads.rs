@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_core::configuration::MAIN;
-use quorate_core::engine::Work;
-use quorate_core::node::{LocalPermit, Watermark};
-use quorate_core::sql::{Consistency, Observation, Op, Reply, RequestError, Response};
-use quorate_core::{Index, Time};
+use quorate_node::configuration::MAIN;
+use quorate_node::engine::Work;
+use quorate_node::sql::{Consistency, Observation, Op, Reply, RequestError, Response};
+use quorate_node::{Index, Time};
+use quorate_node::{LocalPermit, Watermark};
 
 use super::clients::PendingRequest;
 use super::fresh_reads::has_linearizable_reads;

@@ -61,8 +61,8 @@ mod workspaces;
 pub(crate) use event::{ProcessId, SimEvent};
 pub(crate) use probes::Probe;
 
-use quorate_core::ClusterInput;
-use quorate_core::{Input, Node, StopReason};
+use quorate_node::ClusterInput;
+use quorate_node::{Input, Node, StopReason};
 
 use self::clients::DirectClients;
 use self::convergence::FaultFreePhase;

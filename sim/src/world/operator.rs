@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_core::configuration::{ConfigCommand, Configuration};
-use quorate_core::stats::StatsDetail;
-use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, CommandId, CommandReply, ConfigVersion, DatabaseId, Input};
+use quorate_node::configuration::{ConfigCommand, Configuration};
+use quorate_node::stats::StatsDetail;
+use quorate_node::wire::BarrierScope;
+use quorate_node::{Command, CommandId, CommandReply, ConfigVersion, DatabaseId, Input};
 
 use super::SimEvent;
 use super::follow_up::drained_server;
@@ -189,7 +189,7 @@ impl World {
             }
             OperatorRequest::Create(n) => {
                 let id = DatabaseId(self.issued.len() as u128 + 1);
-                Command::Change(quorate_core::configuration::create_default_database(
+                Command::Change(quorate_node::configuration::create_default_database(
                     database(n),
                     id,
                 ))
@@ -199,7 +199,7 @@ impl World {
             }
             OperatorRequest::Stop => Command::Stop,
             OperatorRequest::Finalize => {
-                Command::Change(ConfigCommand::Finalize(quorate_core::ClusterVersion::NEWEST))
+                Command::Change(ConfigCommand::Finalize(quorate_node::ClusterVersion::NEWEST))
             }
             OperatorRequest::UseNewFeature => {
                 Command::Change(super::upgrades::new_feature(self.issued.len()))

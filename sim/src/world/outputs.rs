@@ -3,24 +3,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::ClusterEvent;
-use quorate_core::ClusterInput;
-use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
-use quorate_core::engine::SqlLimits;
-use quorate_core::node::{PermitUpdate, TakeoverReason};
-use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
-use quorate_core::shard::CopyHash;
-use quorate_core::sql::{IdempotencyKey, Op, SessionId};
-use quorate_core::stats::Traffic;
-use quorate_core::transfer::CopyMessage;
-use quorate_core::wire::ClusterPacket;
-use quorate_core::wire::{
+use quorate_node::ClusterEvent;
+use quorate_node::ClusterInput;
+use quorate_node::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
+use quorate_node::engine::SqlLimits;
+use quorate_node::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
+use quorate_node::shard::CopyHash;
+use quorate_node::sql::{IdempotencyKey, Op, SessionId};
+use quorate_node::stats::Traffic;
+use quorate_node::transfer::CopyMessage;
+use quorate_node::wire::ClusterPacket;
+use quorate_node::wire::{
     CoordinatorRequest, CoordinatorResponse, PACKET_BYTES_MAX, Packet, PacketKind,
 };
-use quorate_core::{
+use quorate_node::{
     ClusterId, Command, CommandReply, ConfigVersion, Event, Generation, Index, Input, LinkId,
     LogId, NodeId, Output, PersistId, State, StorageOp, Term, wire,
 };
+use quorate_node::{PermitUpdate, TakeoverReason};
 
 use super::clients::AckKind;
 use super::failover::is_failover_request;
@@ -63,14 +63,14 @@ pub(super) enum DeferredCheck {
     /// An owner starts a batch or an interactive transaction with these limits.
     Execution(LogId, SqlLimits),
     LogDropped(LogId),
-    WriteQuorum(LogId, AckKind, quorate_core::sql::Reply),
+    WriteQuorum(LogId, AckKind, quorate_node::sql::Reply),
     /// A request that was issued at this time and needs a quorum's confirmation has succeeded.
     Confirmed(LogId, u64),
-    ClientReply(Box<RequestRecord>, quorate_core::sql::Reply),
+    ClientReply(Box<RequestRecord>, quorate_node::sql::Reply),
     /// An interactive transaction of a direct client has ended.
     Transaction(ShardKey, Box<Transcript>, Ending),
     /// A session request received a final reply.
-    SessionReply(ShardKey, RequestKey, quorate_core::sql::Reply),
+    SessionReply(ShardKey, RequestKey, quorate_node::sql::Reply),
     /// A session request that was sent only once is reported as not executed.
     NotExecuted(ShardKey, RequestKey),
     /// A session is reported as expired although its time to live cannot have passed.
@@ -79,7 +79,7 @@ pub(super) enum DeferredCheck {
     /// A default read was served from this index.
     FreshRead(FreshRead, Index),
     /// The consumer of a change feed with this index has received a reply.
-    FeedReply(usize, quorate_core::sql::Reply),
+    FeedReply(usize, quorate_node::sql::Reply),
 }
 
 /// The time that the transport takes to report its traffic counters.
@@ -145,7 +145,7 @@ impl World {
                 let Some(pending) = self.clients.requests.get_mut(&id.0) else { return Ok(()) };
                 pending.has_progressed = true;
                 if let Some(attempt) = &mut pending.attempt {
-                    let grace = quorate_core::shard::PROGRESS_GRACE.as_secs() + 1;
+                    let grace = quorate_node::shard::PROGRESS_GRACE.as_secs() + 1;
                     attempt.deadline = attempt.deadline.max(self.now + grace * 1_000_000_000);
                 }
             }
@@ -252,7 +252,7 @@ impl World {
             if let StorageOp::Copy { log, generation, trust } = op {
                 self.check_copy_record((host, dir), (*log, *generation), *trust)?;
                 self.hosts[host].live_generations.insert(*log, *generation);
-                if trust.standing == quorate_core::Standing::Released {
+                if trust.standing == quorate_node::Standing::Released {
                     released.insert(*log);
                     self.hosts[host].live_generations.remove(log);
                 }
@@ -557,7 +557,7 @@ impl World {
                     Event::Cluster(ClusterEvent::State(state)) => {
                         let before = self.hosts[host].state.replace(state);
                         let mut rows =
-                            quorate_core::node::State::TABLE.iter().filter(|(.., to)| *to == state);
+                            quorate_node::State::TABLE.iter().filter(|(.., to)| *to == state);
                         if let Some(before) = before
                             && let Some(&(_, transition, _)) =
                                 rows.find(|row| row.0.contains(&before))
@@ -857,7 +857,7 @@ impl World {
             Packet::OwnerOutcome { outcome: wire::OwnerOutcome::Restored(log, at), .. } => {
                 self.defer(DeferredCheck::WriteQuorum(*log, AckKind::Write, restore_as_write(*at)));
             }
-            Packet::SqlReply { id, response: quorate_core::sql::Response { reply, .. } } => {
+            Packet::SqlReply { id, response: quorate_node::sql::Response { reply, .. } } => {
                 let request = self.clients.take_forwarded(link.id(1 - side), *id);
                 if let Some((log, op, at)) = request {
                     let ack_kind = self.clients.transactions.ack_kind(&op);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_core::ClusterError;
-use quorate_core::sql::{Position, Reply, RequestError};
-use quorate_core::{Command, CommandError, CommandId, CommandReply, Input};
+use quorate_node::ClusterError;
+use quorate_node::sql::{Position, Reply, RequestError};
+use quorate_node::{Command, CommandError, CommandId, CommandReply, Input};
 
 use super::World;
 use super::outputs::DeferredCheck;

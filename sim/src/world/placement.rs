@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     ConfigCommand, Configuration, DatabaseRules, ImportOrigin, PlacementRule, RecoveredContent,
     ServerStatus, Settings, ShardRecovery, ShardRef, SqlSettings,
 };
-use quorate_core::raft::Snapshot;
-use quorate_core::{Command, Index, LogId, Term};
+use quorate_node::raft::Snapshot;
+use quorate_node::{Command, Index, LogId, Term};
 
 use super::World;
 use crate::counts::Count;

@@ -1,9 +1,9 @@
 //! Injects a committed entry that no copy can apply.
 
-use quorate_core::engine::Fault;
-use quorate_core::shard::EngineCallKind;
-use quorate_core::sql::Position;
-use quorate_core::{Index, LogId};
+use quorate_node::engine::Fault;
+use quorate_node::shard::EngineCallKind;
+use quorate_node::sql::Position;
+use quorate_node::{Index, LogId};
 
 use super::World;
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::sql::{Op, Reply, Request, RequestError, Statements};
-use quorate_core::{ClusterId, LogId};
+use quorate_node::sql::{Op, Reply, Request, RequestError, Statements};
+use quorate_node::{ClusterId, LogId};
 
 use super::World;
 use super::clients::PendingRequest;

@@ -2,12 +2,12 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use quorate_core::ClusterInput;
-use quorate_core::budget::MemoryBudget;
-use quorate_core::configuration::Addresses;
-use quorate_core::node::ClusterOptions;
-use quorate_core::node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceState};
-use quorate_core::{Input, Limits, LogId, Node, NodeConfig, NodeId, Recovered, StopReason, Window};
+use quorate_node::ClusterInput;
+use quorate_node::ClusterOptions;
+use quorate_node::budget::MemoryBudget;
+use quorate_node::configuration::Addresses;
+use quorate_node::{Input, Limits, LogId, Node, NodeConfig, NodeId, Recovered, StopReason, Window};
+use quorate_node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceState};
 
 use super::failover::client_address;
 use super::fault_record::Trouble;
@@ -217,7 +217,7 @@ impl World {
             listed_servers,
             multicast: host_state.plan.multicast,
             defaults,
-            timings: quorate_core::Timings {
+            timings: quorate_node::Timings {
                 replace_after: self
                     .plan
                     .placement
@@ -237,7 +237,7 @@ impl World {
             node_limits: self.plan.node_limits,
             shards: self.plan.databases.as_ref().map(|plan| plan.limits),
             request_memory: request_memory.map(MemoryBudget::new).unwrap_or_default(),
-            sqlite_version: quorate_core::SqliteVersion(3_054_001),
+            sqlite_version: quorate_node::SqliteVersion(3_054_001),
             backup: self.plan.backup.map(|plan| plan.settings),
             backup_recipients: self.backup_keys_of(host),
             local_access: None,
@@ -414,7 +414,7 @@ impl World {
         let cluster = directory.durable.identity.cluster;
         self.running().any(|(host, node)| {
             let status = node.status(self.hosts[host].clock.local(self.now));
-            let stays = status.state == quorate_core::State::Member && node.id() != directory.node;
+            let stays = status.state == quorate_node::State::Member && node.id() != directory.node;
             stays && status.cluster == cluster && status.coordinator.is_some()
         })
     }

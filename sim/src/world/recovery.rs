@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::{Configuration, CopyStatus};
-use quorate_core::raft::Snapshot;
-use quorate_core::recovery::{
+use quorate_node::configuration::{Configuration, CopyStatus};
+use quorate_node::raft::Snapshot;
+use quorate_node::recovery::{
     BackupEnd, RecoveryPlan, RecoveryRequest, ShardPlan, Source, enter_successor,
 };
-use quorate_core::sql::Position;
-use quorate_core::{ClusterId, Command, CommandReply, Index, LogId, StorageOp, Window};
+use quorate_node::sql::Position;
+use quorate_node::{ClusterId, Command, CommandReply, Index, LogId, StorageOp, Window};
 
 use super::recovery_backups::Downloads;
 use super::{SimEvent, World};
@@ -135,7 +135,7 @@ impl World {
 
     /// The hosts that may still take part in the cluster of `host`, up or down.
     fn survivors(&self, host: usize) -> Vec<(usize, &Directory)> {
-        let cluster = self.node(host).and_then(quorate_core::Node::cluster);
+        let cluster = self.node(host).and_then(quorate_node::Node::cluster);
         let hosts = self.hosts.iter().enumerate().filter(|(_, host)| !host.is_gone);
         let all = hosts.filter_map(|(index, host)| Some((index, self.disks.get(host.dir?))));
         all.filter(|(_, dir)| dir.retired.is_none() && dir.written_log.cluster == cluster).collect()
@@ -158,7 +158,7 @@ impl World {
                 .map(|it| it.status(self.hosts[*other].clock.local(self.now)).name);
             name.is_some_and(|name| plan.survivors.contains(&name))
         };
-        let cluster = self.node(host).and_then(quorate_core::Node::cluster);
+        let cluster = self.node(host).and_then(quorate_node::Node::cluster);
         (plan.cluster.is_some() || plan.shards.iter().any(is_useful))
             && cluster.is_some_and(|it| !self.checks.is_abandoned(it))
             && self.survivors(host).iter().all(is_present)

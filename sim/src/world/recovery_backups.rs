@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     ConfigCommand, ImportOrigin, RecoveredContent, ServerStatus, ShardRecovery,
 };
-use quorate_core::recovery::{BackupEnd, RecoveryPlan, Source};
-use quorate_core::sql::Position;
-use quorate_core::{ClusterId, Command, LogId};
+use quorate_node::recovery::{BackupEnd, RecoveryPlan, Source};
+use quorate_node::sql::Position;
+use quorate_node::{ClusterId, Command, LogId};
 
 use super::World;
 use crate::checks::{Location, ShardKey};

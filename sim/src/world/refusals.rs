@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::configuration::{Ailment, MAIN, ShardRef};
-use quorate_core::engine::Work;
-use quorate_core::node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
-use quorate_core::raft::Payload;
-use quorate_core::shard::{ShardLimits, WriteWait};
-use quorate_core::sql::{Op, Outcome, Reply, Request, RequestError, SqlErrorKind};
-use quorate_core::{Index, LogId, Timings};
+use quorate_node::configuration::{Ailment, MAIN, ShardRef};
+use quorate_node::engine::Work;
+use quorate_node::raft::Payload;
+use quorate_node::shard::{ShardLimits, WriteWait};
+use quorate_node::sql::{Op, Outcome, Reply, Request, RequestError, SqlErrorKind};
+use quorate_node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
+use quorate_node::{Index, LogId, Timings};
 
 use super::clients::PendingRequest;
 use super::console::Console;
@@ -452,7 +452,7 @@ mod tests {
             (waiting(WriteWait::Transaction), Trouble::SlowEngine),
             (waiting(WriteWait::Engine), Trouble::SlowEngine),
             (waiting(WriteWait::Replication), Trouble::SlowDisk),
-            (Cause::NotMember { state: quorate_core::State::Returning }, Trouble::Stopped),
+            (Cause::NotMember { state: quorate_node::State::Returning }, Trouble::Stopped),
             (Cause::CopiesInDoubt { owner: "n0".into() }, Trouble::Damage),
             (Cause::StaticOwnerFull { owner: "n0".into() }, Trouble::FailingDisk),
             (Cause::ShardNoUsableCopy { unreachable: Vec::new() }, Trouble::Stopped),

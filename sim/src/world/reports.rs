@@ -1,9 +1,9 @@
 //! Checks what the nodes tell balancers and operators once the faults have ended: readiness, the log
 //! and the next steps. A run does not end while one of them misleads.
 
-use quorate_core::LogId;
-use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ShardRef};
-use quorate_core::node::{Cause, ConditionReport, NotReady, Severity};
+use quorate_node::LogId;
+use quorate_node::configuration::{Configuration, ConfigurationQueries as _, ShardRef};
+use quorate_node::{Cause, ConditionReport, NotReady, Severity};
 
 use super::World;
 use super::console::Console;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_core::engine::{Engine, Fault, SqlLimits, Work};
-use quorate_core::sql::{Position, Statement, Value};
-use quorate_core::{Command, Index, LogId};
+use quorate_node::engine::{Engine, Fault, SqlLimits, Work};
+use quorate_node::sql::{Position, Statement, Value};
+use quorate_node::{Command, Index, LogId};
 
 use super::World;
 use crate::checks::workloads::Operation;

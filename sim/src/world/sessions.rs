@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::sql::{Op, Reply, Request, RequestError, SessionId, Statement, Statements};
+use quorate_node::sql::{Op, Reply, Request, RequestError, SessionId, Statement, Statements};
 
 use super::clients::PendingRequest;
 use super::outputs::DeferredCheck;

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::Work;
-use quorate_core::sql::{
+use quorate_node::engine::Work;
+use quorate_node::sql::{
     Consistency, Op, Reply, Request, RequestError, Rows, Statements, TransactionId, TransactionKey,
     TransactionMode,
 };
-use quorate_core::{CommandId, Input};
+use quorate_node::{CommandId, Input};
 
 use super::World;
 use super::fresh_reads::FreshRead;

@@ -3,13 +3,13 @@
 //! The checks: a node never fills its disk, and a shard refuses writes for lack of space only if
 //! servers that it needs would lack room even without any retention.
 
-use quorate_core::engine::{Engine as _, ExecuteResult, Fault};
-use quorate_core::raft::{Payload, size_of_entry};
-use quorate_core::shard::{EngineCallKind, Shard};
-use quorate_core::space::{DiskSpace, SpaceLevel};
-use quorate_core::sql::{Op, Reply, RequestError, SqlError};
-use quorate_core::transfer::CopyCall;
-use quorate_core::{Index, Input, LogId, Node, NodeId, StorageOp};
+use quorate_node::engine::{Engine as _, ExecuteResult, Fault};
+use quorate_node::raft::{Payload, size_of_entry};
+use quorate_node::shard::{EngineCallKind, Shard};
+use quorate_node::space::{DiskSpace, SpaceLevel};
+use quorate_node::sql::{Op, Reply, RequestError, SqlError};
+use quorate_node::transfer::CopyCall;
+use quorate_node::{Index, Input, LogId, Node, NodeId, StorageOp};
 
 use super::clients::PendingRequest;
 use super::{ProcessId, SimEvent, World};
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    /// Starts to carry out [`quorate_core::Output::ReclaimSpace`].
+    /// Starts to carry out [`quorate_node::Output::ReclaimSpace`].
     pub(super) fn start_reclaiming(&mut self, host: usize, spare_bytes: u64) {
         let delay = self.hosts[host].disk_busy_until.saturating_sub(self.now) + MS;
         self.schedule_in(delay, SimEvent::SpaceReclaimed(self.process_of(host), spare_bytes));

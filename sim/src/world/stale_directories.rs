@@ -20,7 +20,7 @@
 //! Every peer then rejects `r` with `StaleDisk`, which is equivalent to losing `a` permanently and
 //! is always safe. If `r` was started beside its original, the original must continue.
 
-use quorate_core::{History, LogId, NodeId, Recovered};
+use quorate_node::{History, LogId, NodeId, Recovered};
 
 use super::World;
 use crate::checks::quorum::is_quorum;

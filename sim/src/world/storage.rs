@@ -1,8 +1,8 @@
 //! Access to the volumes of the hosts, their background tasks, and their real log stores.
 
-use quorate_core::raft::{Entry, LogRead, UnreadableEntry};
-use quorate_core::shard::EngineResponse;
-use quorate_core::{Input, LogId, Recovered, StorageOp, Window};
+use quorate_node::raft::{Entry, LogRead, UnreadableEntry};
+use quorate_node::shard::EngineResponse;
+use quorate_node::{Input, LogId, Recovered, StorageOp, Window};
 
 use super::{ProcessId, SimEvent, World};
 use crate::checks::log_store::{check_read, check_recovered};

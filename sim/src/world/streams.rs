@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use quorate_core::ClusterInput;
-use quorate_core::{DialError, Input, Node};
+use quorate_node::ClusterInput;
+use quorate_node::{DialError, Input, Node};
 
 use super::{FailoverEvent, ProcessId, SimEvent, World};
 use crate::counts::Count;

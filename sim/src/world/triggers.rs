@@ -1,8 +1,8 @@
 //! Triggers, which inject a fault or an operator request right after a node reaches a rare state (a
 //! coverage mark).
 
-use quorate_core::marks;
-use quorate_core::marks::Mark;
+use quorate_node::marks;
+use quorate_node::marks::Mark;
 
 use super::World;
 use crate::counts::Count;

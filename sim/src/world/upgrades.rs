@@ -3,10 +3,10 @@
 //! Both releases run this build's code, and differ in the cluster versions that they announce. The
 //! recorded schemas stand for what the previous one can read.
 
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     ConfigCommand, Configuration, HostCommand, Revocation, SigningChange,
 };
-use quorate_core::{ClusterVersion, Command, Output, Release, Versions};
+use quorate_node::{ClusterVersion, Command, Output, Release, Versions};
 
 use super::World;
 use crate::network::MS;

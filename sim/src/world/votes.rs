@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::shard::{CopyHash, HashUnavailable, Verdict};
-use quorate_core::{Event, LogId, NodeId};
+use quorate_node::shard::{CopyHash, HashUnavailable, Verdict};
+use quorate_node::{Event, LogId, NodeId};
 
 use super::World;
 use crate::outcome::{CheckResult, ensure};
@@ -31,7 +31,7 @@ impl World {
 
     /// Notes that the copy on `host` is being hashed for a comparison.
     pub(super) fn record_ballot(&mut self, host: usize, log: LogId) {
-        let Some(node) = self.node(host).map(quorate_core::Node::id) else { return };
+        let Some(node) = self.node(host).map(quorate_node::Node::id) else { return };
         let origin = self.origin(host, log).unwrap_or(node);
         let descent = self.votes.0.entry((node, log)).or_default();
         descent.origins.insert(origin);

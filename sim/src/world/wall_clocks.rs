@@ -1,6 +1,6 @@
 //! The hosts' wall clocks, of which one may be wrong, and the check that nodes are not misled.
 
-use quorate_core::WallTime;
+use quorate_node::WallTime;
 
 use super::World;
 use crate::network::MS;

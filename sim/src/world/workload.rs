@@ -1,6 +1,6 @@
 //! Generates the tables and operations of the clients' workloads.
 
-use quorate_core::sql::{Consistency, ConsistencyToken, Statement, Value};
+use quorate_node::sql::{Consistency, ConsistencyToken, Statement, Value};
 
 use super::World;
 use crate::checks::ShardKey;

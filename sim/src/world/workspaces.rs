@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::engine::{Fault, PrivateResult, SnapshotKey};
-use quorate_core::shard::{EngineCallKind, ShardLimits};
-use quorate_core::sql::Position;
-use quorate_core::{Generation, Input, LogId, Term, Time};
+use quorate_node::engine::{Fault, PrivateResult, SnapshotKey};
+use quorate_node::shard::{EngineCallKind, ShardLimits};
+use quorate_node::sql::Position;
+use quorate_node::{Generation, Input, LogId, Term, Time};
 
 use super::World;
 use crate::outcome::{CheckResult, ensure};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use quorate_client::wire::{Hello, frame};
 use quorate_client::{Client, Error, ReadConsistency};
-use quorate_core::client::ToServer;
-use quorate_core::sql::{Consistency, Op, Request, Statement, Statements};
+use quorate_node::client::ToServer;
+use quorate_node::sql::{Consistency, Op, Request, Statement, Statements};
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, connect, eventually, peak_resident_kb,
     resident_kb, url, with_user,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use quorate_tests::{CheckOutput as _, Lab, Node};
 
 fn testdata_path(name: &str) -> String {
-    let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../io/src/config/testdata"));
+    let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../io/config/src/testdata"));
     path.join(name).display().to_string()
 }
 

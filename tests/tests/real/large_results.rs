@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use quorate_client::{Error, ReadConsistency};
-use quorate_core::sql::SqlErrorKind;
+use quorate_node::sql::SqlErrorKind;
 use quorate_tests::drivers::{Language, script};
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_rows, connect, eventually, url,

@@ -4,7 +4,7 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::time::Duration;
 
-use quorate_core::node::LocalPermit;
+use quorate_node::LocalPermit;
 use quorate_tests::{
     CREATE_T, Lab, Node, Piped, SETTLE_TIMEOUT, add_writer, await_copies_online, await_insert,
     client_library, eventually, holds_for, insert_all, url, with_database_on,

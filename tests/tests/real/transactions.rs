@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use quorate_client::{Client, Error, ReadConsistency};
-use quorate_core::sql::RequestError;
+use quorate_node::sql::RequestError;
 use quorate_tests::{
     Lab, Running, SETTLE_TIMEOUT, connect, eventually, under_load, url, with_user,
 };

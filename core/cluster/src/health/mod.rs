@@ -29,8 +29,8 @@
 //! 6. **Effects.** Each node combines verdicts and scores into a [`Fitness`] per server. An
 //!    impaired server hands over the coordinator's role (`choose_successor` in
 //!    `control/coordinator.rs`) and its shards (`configuration/ownership.rs`, and
-//!    `node/shards/policy.rs` in `quorate-core`), gets no new copies (`control/placing.rs`), and is
-//!    avoided by clients ([`Health::should_be_avoided`]). `quorate-core` also routes requests
+//!    `shards/policy.rs` in `quorate-node`), gets no new copies (`control/placing.rs`), and is
+//!    avoided by clients ([`Health::should_be_avoided`]). `quorate-node` also routes requests
 //!    around it (`node/shards/sql_router/`) and names it in its status (`node/status/`).
 //!
 //! # Constraints
@@ -70,7 +70,7 @@
 //!   encoding, and [`Health::verdict`] must return only the earlier ailments. The writers have to
 //!   check that themselves: `check_gate` does not look into `SetImpairment`. The previous release
 //!   would drop such a report, and stop at such a log entry. An ailment also travels in snapshots
-//!   of the configuration, in `Hello` and `PeerInfo`, and in the conditions of `quorate-core`.
+//!   of the configuration, in `Hello` and `PeerInfo`, and in the conditions of `quorate-node`.
 //! * **Reports may be missing or stale.** No rule may wait for the report of a particular server,
 //!   and a report expires after about three intervals.
 

@@ -1,7 +1,7 @@
 //! The consumer's side of the change feed: a shard's committed changes, in order.
 //!
 //! A [`Cursor`] chooses the reads, which any node can serve, and verifies that their results
-//! continue its position. The engine's side, which stores the feed, is in `quorate_core::feed`.
+//! continue its position. The engine's side, which stores the feed, is in `quorate_engine::feed`.
 
 mod boundary;
 mod cursor;

@@ -1,4 +1,4 @@
-//! Tests of positions and the filter. Those of the cursor need an engine, and are in `quorate-core`.
+//! Tests of positions and the filter. Those of the cursor need an engine, and are in `quorate-engine`.
 
 use super::position::Progress;
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use quorate_core::activity::ActivityState;
+use quorate_node::activity::ActivityState;
 use serde::{Deserialize, Serialize};
 
 /// The response of `/admin/activity`.

@@ -1,6 +1,6 @@
 //! Bodies of the routes that change servers, merge clusters and stop a node.
 
-use quorate_core::configuration::{AllowedOrigins, Credentials, Registration, Role};
+use quorate_node::configuration::{AllowedOrigins, Credentials, Registration, Role};
 use serde::{Deserialize, Serialize};
 
 use super::databases::ChangePlan;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::backup::{AuditFailure, BackupReport, Timeline};
-use quorate_core::{Status, WallTime};
-use quorate_io::backup::{format_time, timeline_id};
+use quorate_backup_store::{format_time, timeline_id};
+use quorate_node::backup::{AuditFailure, BackupReport, Timeline};
+use quorate_node::{Status, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// An owner's report is taken as current for this long. After that, its age counts as lag.

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, ServerStatus, ShardRef};
-use quorate_core::node::{Blocked, Condition, ShardName, Subject};
-use quorate_core::raft::Latency;
-use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, StatsUnavailable, Traffic};
-use quorate_core::wire::PacketKind;
-use quorate_core::{LogId, NodeId, Status};
+use quorate_node::configuration::{Configuration, CopyStatus, QuorumRule, ServerStatus, ShardRef};
+use quorate_node::raft::Latency;
+use quorate_node::stats::{NodeStats, OwnedShard, PacketCount, StatsUnavailable, Traffic};
+use quorate_node::wire::PacketKind;
+use quorate_node::{Blocked, Condition, ShardName, Subject};
+use quorate_node::{LogId, NodeId, Status};
 use serde::{Deserialize, Serialize};
 
 use super::copy_status::{CopyStatusView, Progress, copy_status, copy_views};

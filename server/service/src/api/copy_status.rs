@@ -1,9 +1,9 @@
 //! JSON types that describe the state of shard copies, shared by the HTTP API and the commands.
 
-use quorate_core::configuration::{Configuration, CopyStatus};
-use quorate_core::node::ResyncStatus;
-use quorate_core::transfer::{CopyReport, CopyState};
-use quorate_core::{Generation, LogId, NodeId};
+use quorate_node::ResyncStatus;
+use quorate_node::configuration::{Configuration, CopyStatus};
+use quorate_node::transfer::{CopyReport, CopyState};
+use quorate_node::{Generation, LogId, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// Status of one copy of a shard.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::UserRole;
+use quorate_node::configuration::UserRole;
 use serde::{Deserialize, Serialize};
 
 use super::confirmation::Consequence;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::SyncMethod;
-use quorate_core::node::StuckShard;
+use quorate_node::StuckShard;
+use quorate_node::SyncMethod;
 use serde::{Deserialize, Serialize};
 
 /// The body of `/sync`.

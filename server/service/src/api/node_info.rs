@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-use quorate_io::log_store;
 use serde::{Deserialize, Serialize};
 
 /// The process ID and addresses that a running node publishes in its data directory.
@@ -79,13 +78,13 @@ impl NodeInfo {
     /// enough: the PID and the port may have been reused by a process that would then receive the
     /// admin token.
     pub fn is_running(&self, data: &Path) -> bool {
-        log_store::lock_holder(data).is_ok_and(|holder| holder == Some(self.pid))
+        quorate_log_store::lock_holder(data).is_ok_and(|holder| holder == Some(self.pid))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_io::log_store::DataDir;
+    use quorate_log_store::DataDir;
 
     use super::*;
 

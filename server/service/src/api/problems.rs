@@ -1,6 +1,6 @@
 //! The problems in a node's status, as `quorate status` and the console list them.
 
-use quorate_core::node::ConditionReport;
+use quorate_node::ConditionReport;
 
 use super::view::StatusView;
 use crate::escape::printable;

@@ -1,12 +1,12 @@
-//! The settings of a database as a JSON object. `quorate-io` has the parser.
+//! The settings of a database as a JSON object. `quorate-config` has the parser.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::configuration::{
+use quorate_config::DatabaseConfig;
+use quorate_node::configuration::{
     DatabaseRules, ExecutionMode, PlacementRule, QuorumRule, ShardRules, SqlSettings, WILDCARD,
 };
-use quorate_core::feed::FeedSettings;
-use quorate_io::config::DatabaseConfig;
+use quorate_node::feed::FeedSettings;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

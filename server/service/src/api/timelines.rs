@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::backup::RestorableRange;
-use quorate_io::backup::{BackupError, BackupReader, History, format_time, timeline_id};
+use quorate_backup_store::{BackupError, BackupReader, History, format_time, timeline_id};
+use quorate_node::backup::RestorableRange;
 use serde::Serialize;
 
 /// A timeline in the output of `backups list` and `backups verify`, and of `GET /admin/backups`.

@@ -1,6 +1,6 @@
 //! Bodies of `/admin/usage` and `/db/{db}/usage`.
 
-use quorate_core::load::Load;
+use quorate_node::load::Load;
 use serde::{Deserialize, Serialize};
 
 /// The size and the load of databases.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate_core::configuration::{Grants, UserRole};
+use quorate_node::configuration::{Grants, UserRole};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 

@@ -1,7 +1,7 @@
 //! The JSON bodies of `/admin/version`, which reports the progress of an upgrade.
 
-use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ServerStatus};
-use quorate_core::{ClusterVersion, NodeId, Versions};
+use quorate_node::configuration::{Configuration, ConfigurationQueries as _, ServerStatus};
+use quorate_node::{ClusterVersion, NodeId, Versions};
 use serde::{Deserialize, Serialize};
 
 /// The cluster version, and the progress of an upgrade.

@@ -5,18 +5,18 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use quorate_core::configuration::{
+use quorate_backup_store::wall_clock;
+use quorate_node::configuration::{
     Configuration, ConfigurationQueries as _, CopyStatus, HostState, Registration, Role, Server,
     ServerStatus, ShardRef,
 };
-use quorate_core::node::{
+use quorate_node::transfer::CopyReport;
+use quorate_node::{
     Blocked, BootstrapBlocker, Cause, Condition, ConditionReport, RecoveryAdvice, SeedSource,
     StuckShard,
 };
-use quorate_core::transfer::CopyReport;
-use quorate_core::{Counters, LogId, NoQuorum, NodeId, State, Status};
-use quorate_io::backup::wall_clock;
-use quorate_io::runtime::Layout;
+use quorate_node::{Counters, LogId, NoQuorum, NodeId, State, Status};
+use quorate_runtime::Layout;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupView;
@@ -214,7 +214,7 @@ impl StatusView {
             refused: status.refused.clone(),
             discovery: status.seed_sources.clone(),
             bootstrap_blocker: status.bootstrap_blocker,
-            join_refused: status.join_refused.as_ref().map(quorate_core::wording::rejection),
+            join_refused: status.join_refused.as_ref().map(quorate_node::wording::rejection),
             join_advice: status.join_advice.clone(),
             split_with: status.split_with.iter().map(ToString::to_string).collect(),
             clashes: status.clashes.iter().map(|(c, why)| (c.to_string(), why.clone())).collect(),

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use quorate_client::wire::ADMIN_TOKEN_DIGITS;
 pub(crate) use quorate_client::wire::has_admin_format;
-use quorate_core::configuration::TokenHash;
+use quorate_node::configuration::TokenHash;
 
 use crate::random::random_bytes;
 

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_io::net::Source;
+use quorate_net::Source;
 use tracing::{info, warn};
 
 use super::Principal;

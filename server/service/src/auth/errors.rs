@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use quorate_core::configuration::Configuration;
-use quorate_core::sql::RequestError;
+use quorate_node::configuration::Configuration;
+use quorate_node::sql::RequestError;
 
 use super::{Denial, Need, Principal};
 use crate::http::ApiError;

@@ -35,9 +35,9 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_core::configuration::{Caller, Configuration, HostState, PasswordHash, UserRole};
-use quorate_core::sql::RequestError;
-use quorate_io::net::Source;
+use quorate_net::Source;
+use quorate_node::configuration::{Caller, Configuration, HostState, PasswordHash, UserRole};
+use quorate_node::sql::RequestError;
 
 use self::admin_token::AdminToken;
 use self::audit::Audit;
@@ -422,7 +422,7 @@ impl AppState {
     pub(crate) fn authorize_sql(
         &self,
         principal: &Principal,
-        request: &quorate_core::sql::Request,
+        request: &quorate_node::sql::Request,
     ) -> Result<(), RequestError> {
         let (database, op, role) = (&request.database, &request.op, sql_role::required_by(request));
         let Err(denial) = self.check(principal, Need::Database(database, role)) else {

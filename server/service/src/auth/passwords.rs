@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use argon2::password_hash::phc::PasswordHash as Phc;
 use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use argon2::{Algorithm, Argon2, Params, Version};
-use quorate_core::configuration::{Configuration, HostState, PasswordHash};
+use quorate_node::configuration::{Configuration, HostState, PasswordHash};
 use tokio::sync::Semaphore;
 
 use crate::api::users::Password;
@@ -188,7 +188,7 @@ fn is_affordable(phc: &Phc) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::configuration::{HostCommand, UserChange, UserRole, apply};
+    use quorate_node::configuration::{HostCommand, UserChange, UserRole, apply};
 
     use super::*;
     use crate::test_support::bootstrapped;
@@ -211,7 +211,7 @@ mod tests {
     fn with_ada(stored: &PasswordHash) -> Configuration {
         let mut config = Some(bootstrapped());
         let add = UserChange::Add {
-            grants: quorate_core::configuration::Grants::cluster(UserRole::Admin),
+            grants: quorate_node::configuration::Grants::cluster(UserRole::Admin),
             password: Some(stored.clone()),
         };
         let command = HostCommand::User { name: "ada".to_owned(), change: add }.into();

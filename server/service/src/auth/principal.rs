@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use quorate_core::configuration::{Caller, Configuration, Rights, TokenHash, UserRole};
+use quorate_node::configuration::{Caller, Configuration, Rights, TokenHash, UserRole};
 
 use super::{has_users, unix_time};
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_io::net::{Source, evict};
+use quorate_net::{Source, evict};
 
 /// Burst size: the number of failures allowed before throttling starts.
 const ATTEMPTS_MAX: u32 = 10;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     Caller, Configuration, Grants, HostState, PublicKey, TokenHash, UserRole,
 };
 use ring::signature::{ED25519, UnparsedPublicKey};

@@ -1,8 +1,8 @@
 //! The role that an SQL request needs on its database.
 
-use quorate_core::configuration::UserRole;
-use quorate_core::sql::{Op, Request, Statements};
-use quorate_io::sqlite::changes_defaults;
+use quorate_node::configuration::UserRole;
+use quorate_node::sql::{Op, Request, Statements};
+use quorate_sqlite::changes_defaults;
 
 pub(super) fn required_by(Request { op, transaction, .. }: &Request) -> UserRole {
     let needs_admin =

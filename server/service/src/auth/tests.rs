@@ -3,7 +3,7 @@
 use axum::http::header;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD};
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     AccessToken, Grants, HostCommand, SigningChange, TokenHash, UserChange, apply,
 };
 use ring::signature::{Ed25519KeyPair, KeyPair as _};

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate_core::configuration::{AccessToken, Caller, Configuration, HostState, TokenHash};
+use quorate_node::configuration::{AccessToken, Caller, Configuration, HostState, TokenHash};
 use zeroize::Zeroizing;
 
 use super::admin_token::hash;

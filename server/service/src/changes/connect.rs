@@ -4,7 +4,7 @@
 use std::io::Write as _;
 use std::sync::LazyLock;
 
-use quorate_core::feed::{Change, ColumnType};
+use quorate_node::feed::{Change, ColumnType};
 use serde_json::json;
 
 use super::json::{Cell, added_cell};

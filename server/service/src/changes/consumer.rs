@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use quorate_client::changes::{Subscription, Update};
-use quorate_core::feed::{Bookmark, FeedError, SnapshotPart};
-use quorate_core::sql::RequestError;
+use quorate_node::feed::{Bookmark, FeedError, SnapshotPart};
+use quorate_node::sql::RequestError;
 use serde_json::json;
 
 use super::json::Encoder;

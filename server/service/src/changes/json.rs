@@ -5,11 +5,11 @@ use std::io::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_core::feed::{
+use quorate_node::feed::{
     Bookmark, Change, ColumnOrigin, ColumnType, Event, Row, RowChange, RowOp, SchemaChange,
     SnapshotItem, TableColumn,
 };
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 use serde::Deserialize;
 use serde_json::json;
 

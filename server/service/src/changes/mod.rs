@@ -21,8 +21,8 @@ use axum::extract::rejection::QueryRejection;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use quorate_client::changes::{ChangeOptions, Subscription};
-use quorate_core::configuration::MAIN;
-use quorate_core::feed::{Bookmark, FeedSettings, MalformedPosition, Start};
+use quorate_node::configuration::MAIN;
+use quorate_node::feed::{Bookmark, FeedSettings, MalformedPosition, Start};
 use serde::Deserialize;
 
 use self::consumer::{Consumer, Refusal};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Bytes;
-use quorate_core::sql::{Reply, RequestError, Value};
+use quorate_node::sql::{Reply, RequestError, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::lock;

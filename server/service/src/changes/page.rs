@@ -8,7 +8,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
-use quorate_core::feed::Bookmark;
+use quorate_node::feed::Bookmark;
 
 use super::consumer::{Consumer, Delivery, Refusal, Stage};
 use super::json::Encoder;

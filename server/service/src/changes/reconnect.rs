@@ -6,7 +6,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
-use quorate_core::node::ReadyFor;
+use quorate_node::ReadyFor;
 
 use super::{stream, wants_stream};
 use crate::auth::is_blank;

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use quorate_client::changes::{FeedSource, read_events};
-use quorate_core::feed::{Bookmark, Change, Cursor, FeedError, FeedPosition, FeedQuery};
-use quorate_core::sql::{Op, Request, RequestError, Response, Statements};
-use quorate_io::runtime::Stopped;
+use quorate_node::feed::{Bookmark, Change, Cursor, FeedError, FeedPosition, FeedQuery};
+use quorate_node::sql::{Op, Request, RequestError, Response, Statements};
+use quorate_runtime::Stopped;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::json::{Encoder, Format, Placed};

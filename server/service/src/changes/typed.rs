@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_core::feed::{Change, ColumnType};
-use quorate_core::sql::Value;
+use quorate_node::feed::{Change, ColumnType};
+use quorate_node::sql::Value;
 use serde::Deserialize;
 use serde_json::json;
 

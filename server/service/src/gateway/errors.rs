@@ -1,7 +1,7 @@
 //! The status and the codes under which clients see each error.
 
 use axum::http::StatusCode;
-use quorate_core::sql::{Loss, RequestError, SqlError, SqlErrorKind};
+use quorate_node::sql::{Loss, RequestError, SqlError, SqlErrorKind};
 
 use crate::api::sql::OWNER_AWAY;
 

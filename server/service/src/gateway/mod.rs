@@ -5,10 +5,10 @@ pub(crate) mod results;
 
 use std::time::Duration;
 
-use quorate_core::NodeId;
-use quorate_core::configuration::UserRole;
-use quorate_core::engine::Work;
-use quorate_core::sql::{Op, Request, RequestError, Response};
+use quorate_node::NodeId;
+use quorate_node::configuration::UserRole;
+use quorate_node::engine::Work;
+use quorate_node::sql::{Op, Request, RequestError, Response};
 
 use crate::auth::{Need, Principal};
 use crate::http::App;

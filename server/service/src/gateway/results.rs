@@ -13,8 +13,8 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::GeneralPurpose;
 use quorate_client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
-use quorate_core::spool::{Cell, MalformedCell};
-use quorate_core::sql::{Reply, Request, SpoolId, SpooledRows, Statements, Value};
+use quorate_node::spool::{Cell, MalformedCell};
+use quorate_node::sql::{Reply, Request, SpoolId, SpooledRows, Statements, Value};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -66,7 +66,7 @@ pub(crate) struct RowFormat {
 pub(crate) fn write_json(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
     // Cannot fail: the output is in memory and all map keys are strings.
     let written = serde_json::to_writer(out, value);
-    quorate_io::dev_assert!(written.is_ok(), "{written:?}");
+    quorate_system::dev_assert!(written.is_ok(), "{written:?}");
 }
 
 /// The spools that a response refers to. They are released on drop.
@@ -311,7 +311,7 @@ impl RowWriter {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use quorate_core::spool::CellDecoder;
+    use quorate_node::spool::CellDecoder;
 
     use super::*;
 

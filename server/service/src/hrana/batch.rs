@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::time::Instant;
 
-use quorate_core::sql::{Statement, StatementKind};
+use quorate_node::sql::{Statement, StatementKind};
 
 use super::pipeline::{self, PreparedRequest};
 use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};

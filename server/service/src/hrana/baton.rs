@@ -5,7 +5,7 @@
 //! to its cluster, user and database.
 //!
 //! Drivers resend a baton after a missed response. Outside a transaction, that continues the stream
-//! from its earlier state. Inside one, the owner refuses the step; see [`quorate_core::connection`].
+//! from its earlier state. Inside one, the owner refuses the step; see [`quorate_node::connection`].
 
 use axum::http::StatusCode;
 use base64::Engine as _;
@@ -60,6 +60,6 @@ mod tests {
     fn encodings_match_the_recorded_schemas() {
         quorate_codec::schema::Roots::default()
             .with::<StreamState>("baton")
-            .assert_recorded("baton", quorate_core::ClusterVersion::READABLE);
+            .assert_recorded("baton", quorate_node::ClusterVersion::READABLE);
     }
 }

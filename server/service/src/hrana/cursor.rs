@@ -6,7 +6,7 @@
 
 use axum::response::Response;
 use quorate_client::spool::IncompleteResult;
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 
 use super::batch::StepOutcome;
 use super::output::{Json as _, ROW_FORMAT, append};
@@ -90,7 +90,7 @@ fn write_error(out: &mut Vec<u8>, error: &Error) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::sql::{Column, Rows};
+    use quorate_node::sql::{Column, Rows};
 
     use super::*;
     use crate::gateway::results::tests::{render_sample, sample_rows};

@@ -1,7 +1,7 @@
 //! A stream without HTTP, which gives the shell the same connection semantics as a libSQL driver.
 
 use quorate_client::spool::RowAssembler;
-use quorate_core::sql::{Rows, Statement, Value};
+use quorate_node::sql::{Rows, Statement, Value};
 
 use super::proto::Error;
 use super::stream::{Stream, StreamExecutor, StreamState, values_bytes};

@@ -3,9 +3,9 @@
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use quorate_core::budget::Overloaded;
-use quorate_core::connection::ConnectionError;
-use quorate_core::sql::{Loss, RequestError};
+use quorate_node::budget::Overloaded;
+use quorate_node::connection::ConnectionError;
+use quorate_node::sql::{Loss, RequestError};
 use serde_json::json;
 
 use super::proto::Error;
@@ -179,7 +179,7 @@ impl Error {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::sql::{SqlError, SqlErrorKind};
+    use quorate_node::sql::{SqlError, SqlErrorKind};
     use rusqlite::{Connection, ffi};
 
     use super::*;

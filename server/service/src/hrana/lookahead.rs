@@ -7,8 +7,8 @@
 
 use std::borrow::Cow;
 
-use quorate_core::connection::Connection;
-use quorate_core::sql::{BeginMode, SavepointCommand, Statement, StatementKind};
+use quorate_node::connection::Connection;
+use quorate_node::sql::{BeginMode, SavepointCommand, Statement, StatementKind};
 
 use super::batch::STEPS_MAX;
 

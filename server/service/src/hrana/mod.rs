@@ -50,9 +50,9 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
-use quorate_core::budget::Reservation;
-use quorate_core::configuration::UserRole;
 use quorate_http::BodyReadTimeout;
+use quorate_node::budget::Reservation;
+use quorate_node::configuration::UserRole;
 use serde::de::DeserializeOwned;
 
 pub use self::embedded::{BATCH_ROWS_MAX, EmbeddedStream, StreamError, StreamedRows};

@@ -6,7 +6,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use quorate_core::sql::{Column, Value};
+use quorate_node::sql::{Column, Value};
 use serde_json::value::RawValue;
 
 use super::proto::{

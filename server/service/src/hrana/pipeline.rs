@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::iter;
 use std::time::Instant;
 
-use quorate_core::sql::{Statement, lexer};
+use quorate_node::sql::{Statement, lexer};
 
 use super::batch::{self, PreparedStep};
 use super::proto::{Error, StmtResult, StreamRequest, StreamResponse};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
-use quorate_core::sql::{Rows, SpooledRows, Value};
+use quorate_node::sql::{Rows, SpooledRows, Value};
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_core::connection::{BatchError, Connection, ConnectionError, Transport};
-use quorate_core::spool::INLINE_BYTES;
-use quorate_core::sql::{
+use quorate_node::connection::{BatchError, Connection, ConnectionError, Transport};
+use quorate_node::spool::INLINE_BYTES;
+use quorate_node::sql::{
     Op, Request, RequestError, Response, Rows, Statement, StatementKind, Statements,
     TransactionKey, Value, lexer,
 };

@@ -7,7 +7,7 @@
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use quorate_core::sql::{StatementKind, Value};
+use quorate_node::sql::{StatementKind, Value};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 

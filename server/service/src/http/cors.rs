@@ -6,7 +6,7 @@
 
 use axum::http::{HeaderValue, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use quorate_core::configuration::HostState;
+use quorate_node::configuration::HostState;
 
 use super::App;
 

@@ -6,7 +6,7 @@
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use quorate_core::node::{NotReady, ReadyFor};
+use quorate_node::{NotReady, ReadyFor};
 
 use super::{ApiError, App};
 

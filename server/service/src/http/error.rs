@@ -3,8 +3,8 @@
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use quorate_core::configuration::{HostRejection, Rejection};
-use quorate_core::{ClusterError, CommandError};
+use quorate_node::configuration::{HostRejection, Rejection};
+use quorate_node::{ClusterError, CommandError};
 use serde_json::json;
 
 use crate::advice;

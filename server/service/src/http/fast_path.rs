@@ -15,8 +15,8 @@ use axum::response::{IntoResponse as _, Response};
 use hyper::body::Body as _;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use quorate_core::budget::SMALL_BYTES_MAX;
 use quorate_http::{BodyReadTimeout, ResponseFuture};
+use quorate_node::budget::SMALL_BYTES_MAX;
 
 use super::body::Object;
 use super::routes::sql;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use imbl::ordmap::DiffItem;
-use quorate_core::configuration::{Configuration, HostState};
-use quorate_io::runtime::{Handle, Layout};
+use quorate_node::configuration::{Configuration, HostState};
+use quorate_runtime::{Handle, Layout};
 use tokio::sync::{broadcast, watch};
 
 use crate::api::view::LayoutView;

@@ -12,7 +12,7 @@
 //! - A request body may stall for [`quorate_http::BODY_READ_TIMEOUT`], and a response for
 //!   [`write_timeout::WRITE_TIMEOUT`].
 //! - Body size: [`BODY_BYTES_MAX`], [`crate::admission::request_bytes_max`] for SQL, or
-//!   [`quorate_io::snapshot::UPLOAD_BYTES_MAX`] for a restore.
+//!   [`quorate_copies::UPLOAD_BYTES_MAX`] for a restore.
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 
 mod body;
@@ -43,13 +43,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, patch, post, put};
 use axum::{Extension, Json, Router, middleware};
 use futures_util::future::Either;
-use quorate_core::Status;
-use quorate_core::WallTime;
-use quorate_core::configuration::{DatabaseRules, UserRole};
-use quorate_core::engine::Work;
-use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
-use quorate_core::stats::ProcessInfo;
-use quorate_io::runtime::{Handle, Stopped};
+use quorate_node::Status;
+use quorate_node::WallTime;
+use quorate_node::configuration::{DatabaseRules, UserRole};
+use quorate_node::engine::Work;
+use quorate_node::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
+use quorate_node::stats::ProcessInfo;
+use quorate_runtime::{Handle, Stopped};
 use tokio::sync::watch;
 
 pub(crate) use self::error::{ApiError, as_json};
@@ -218,7 +218,7 @@ impl AppState {
     pub(crate) async fn is_configuration_frozen(&self) -> bool {
         let Ok(status) = self.handle.status().await else { return false };
         let mut own = status.conditions.iter().filter(|c| c.subject.server() == Some(&status.name));
-        own.any(|condition| condition.cause == quorate_core::node::Cause::LogDamaged)
+        own.any(|condition| condition.cause == quorate_node::Cause::LogDamaged)
     }
 
     /// The warnings about this process, for its status.

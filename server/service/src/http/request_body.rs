@@ -11,7 +11,7 @@ use axum::extract::{FromRequest, Request};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt as _;
-use quorate_core::budget::{Overloaded, Reservation, SMALL_BYTES_MAX, TINY_BYTES_MAX};
+use quorate_node::budget::{Overloaded, Reservation, SMALL_BYTES_MAX, TINY_BYTES_MAX};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 use thiserror::Error;
@@ -153,7 +153,7 @@ pub(crate) async fn parse_with<T: Send + 'static>(
     }
     // Dozens of parsing threads would take the CPU away from heartbeats and from the log.
     static PARSERS: LazyLock<Semaphore> =
-        LazyLock::new(|| Semaphore::new(quorate_io::cores().div_ceil(2)));
+        LazyLock::new(|| Semaphore::new(quorate_system::cores().div_ceil(2)));
     let (permit, input) = (PARSERS.acquire().await, input.clone());
     let parse = move || {
         let _permit = permit;

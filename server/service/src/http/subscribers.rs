@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_core::budget::is_within_share;
+use quorate_node::budget::is_within_share;
 
 /// The number of open subscriptions of each user. `None` stands for the clients without a share: the
 /// admin token, and local ones while there are no users.

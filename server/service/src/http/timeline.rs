@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use imbl::ordmap::DiffItem;
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     Configuration, ConfigurationQueries as _, CopyStatus, MAIN, ServerStatus, ShardRef,
 };
-use quorate_core::node::{Condition, Severity, Subject};
-use quorate_core::transfer::{CopyReport, CopyState};
-use quorate_core::{LogId, NodeId};
-use quorate_io::runtime::{Handle, Layout};
+use quorate_node::transfer::{CopyReport, CopyState};
+use quorate_node::{Condition, Severity, Subject};
+use quorate_node::{LogId, NodeId};
+use quorate_runtime::{Handle, Layout};
 use serde::Serialize;
 
 /// Older events are discarded.

@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use std::{fs, io};
 
-use quorate_core::stats::Certificate;
+use quorate_node::stats::Certificate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::str::FromStr;
 
-use quorate_io::net::interface_addresses;
+use quorate_net::interface_addresses;
 use tokio::net::TcpSocket;
 
 /// The value of `--http` or `--client`.

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_core::budget::is_within_share;
-use quorate_io::net::Source;
+use quorate_net::Source;
+use quorate_node::budget::is_within_share;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// A connection has this long to authenticate before it may be closed for another.

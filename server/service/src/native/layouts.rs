@@ -4,11 +4,11 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use quorate_client::wire;
-use quorate_core::client::{Layout, LayoutChanges, ToClient};
-use quorate_core::configuration::{Configuration, ConfigurationQueries as _, ShardRef};
-use quorate_core::{ClusterVersion, layout};
-use quorate_io::runtime;
-use quorate_io::runtime::Handle;
+use quorate_node::client::{Layout, LayoutChanges, ToClient};
+use quorate_node::configuration::{Configuration, ConfigurationQueries as _, ShardRef};
+use quorate_node::{ClusterVersion, layout};
+use quorate_runtime as runtime;
+use quorate_runtime::Handle;
 use tokio::sync::watch;
 
 use crate::auth::{Principal, Visibility};

@@ -1,7 +1,7 @@
 //! The client port, which serves Quorate's native protocol and pushes layout changes to every
 //! client.
 //!
-//! `quorate_core::client::Service` interprets and authorizes the messages.
+//! `quorate_node::client::Service` interprets and authorizes the messages.
 
 mod connection;
 mod layouts;

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use quorate_io::config::PublicAddress;
-use quorate_io::net;
-use quorate_io::runtime::Handle;
+use quorate_config::PublicAddress;
+use quorate_net as net;
+use quorate_runtime::Handle;
 use tracing::{info, warn};
 
 use super::Settings;

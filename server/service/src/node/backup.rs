@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_core::backup::BackupSettings;
-use quorate_core::configuration::RecipientKeys;
-use quorate_io::backup::{BackupStore, recipient_keys};
+use quorate_backup_store::{BackupStore, recipient_keys};
+use quorate_node::backup::BackupSettings;
+use quorate_node::configuration::RecipientKeys;
 
 use crate::Error;
 

@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use quorate_io::log_store;
-use quorate_io::log_store::DataDir;
+use quorate_log_store::DataDir;
 
 use crate::Error;
 
@@ -43,7 +42,7 @@ pub(super) fn lock(data: &Path) -> Result<DataDir, Error> {
 /// Rejects an uninitialized directory that contains unrelated files, since it was probably
 /// specified by mistake.
 fn refuse_foreign(data: &Path) -> Result<(), Error> {
-    if log_store::is_data_dir(data) {
+    if quorate_log_store::is_data_dir(data) {
         return Ok(());
     }
     let Ok(entries) = fs::read_dir(data) else {

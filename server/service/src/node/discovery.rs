@@ -1,10 +1,10 @@
 //! Chooses the discovery sources from `--join`, `--discover` and the configuration file.
 
-use quorate_core::node::SeedSourceKind;
-use quorate_io::config::{
+use quorate_config::{
     Interfaces, Member, Members, ProviderConfig, Settings as FileSettings, Variables,
 };
-use quorate_io::discovery::{Sources, detect_provider};
+use quorate_discovery::{Sources, detect_provider};
+use quorate_node::SeedSourceKind;
 use tracing::info;
 
 use super::Settings;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_io::runtime::LocalGrant;
+use quorate_runtime::LocalGrant;
 
 use crate::Error;
 

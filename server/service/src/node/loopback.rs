@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
 
-use quorate_core::NodeId;
-use quorate_core::configuration::Configuration;
-use quorate_io::config::Settings as FileSettings;
-use quorate_io::net::NetConfig;
+use quorate_config::Settings as FileSettings;
+use quorate_net::NetConfig;
+use quorate_node::NodeId;
+use quorate_node::configuration::Configuration;
 use tracing::info;
 
 use super::Settings;

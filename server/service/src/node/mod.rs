@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_core::configuration::{ConfigCommand, Rejection};
-use quorate_core::node::ReadyFor;
-use quorate_core::{ClusterError, Command, CommandError, CommandReply, DatabaseId};
+use quorate_node::ReadyFor;
+use quorate_node::configuration::{ConfigCommand, Rejection};
+use quorate_node::{ClusterError, Command, CommandError, CommandReply, DatabaseId};
 use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -109,7 +109,7 @@ impl Node {
             }
         };
         let thread = std::thread::Builder::new().name("quorate".to_owned());
-        let spawned = thread.stack_size(quorate_io::sqlite::STACK_BYTES).spawn(run);
+        let spawned = thread.stack_size(quorate_sqlite::STACK_BYTES).spawn(run);
         spawned.map_err(|error| Error::Refused(format!("cannot start a thread: {error}")))?;
         let node = prepared.await.map_err(|_| panicked())??;
         if let Progress::Ended(result) = node.until(|now| *now != Progress::Starting).await {

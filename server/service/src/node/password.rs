@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use quorate_io::config::Secret;
+use quorate_config::Secret;
 use quorate_text::Invisible;
 use rustix::process::geteuid;
 use tempfile::NamedTempFile;

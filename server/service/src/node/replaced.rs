@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
-use quorate_core::ClusterId;
+use quorate_node::ClusterId;
 
 use crate::Error;
 use crate::advice;

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_core::configuration::MAIN;
-use quorate_core::node::{ArchivedShard, LocalAccess};
-use quorate_core::wire::StaleReason;
-use quorate_core::{ClusterId, Command, NodeId, StopReason};
-use quorate_io::log_store::{DataDir, Predecessor, StoreError};
-use quorate_io::runtime;
-use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
-use quorate_io::snapshot::{Archive, CopyFiles};
+use quorate_copies::{Archive, CopyFiles};
+use quorate_log_store::{DataDir, Predecessor, StoreError};
+use quorate_node::configuration::MAIN;
+use quorate_node::wire::StaleReason;
+use quorate_node::{ArchivedShard, LocalAccess};
+use quorate_node::{ClusterId, Command, NodeId, StopReason};
+use quorate_runtime as runtime;
+use quorate_runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -87,7 +87,7 @@ fn set_process_limits(settings: &Settings) -> Result<(), Error> {
     let first = FIRST.get_or_init(|| {
         settings.request_size.apply();
         if let Some(megabytes) = settings.sql_memory {
-            quorate_io::tenant::set_sql_memory_limit(u64::from(megabytes) * 1_000_000);
+            quorate_sqlite::tenant::set_sql_memory_limit(u64::from(megabytes) * 1_000_000);
         }
         own
     });
@@ -107,7 +107,7 @@ fn on_runtimes(
     // Peer links and timers have this thread to themselves, so that no number of clients can delay
     // a heartbeat. Short reads run on the clients' threads, so there is one for each core.
     let peers = build_runtime(&mut Builder::new_current_thread())?;
-    let workers = quorate_io::cores().min(CLIENT_THREADS_MAX);
+    let workers = quorate_system::cores().min(CLIENT_THREADS_MAX);
     let clients =
         build_runtime(Builder::new_multi_thread().worker_threads(workers).thread_name("client"))?;
     let result = peers.block_on(async {
@@ -125,7 +125,7 @@ fn build_runtime(builder: &mut Builder) -> Result<tokio::runtime::Runtime, Error
     // `spawn_blocking` panics if the pool is empty and no thread can be created, so blocking
     // threads are kept alive.
     let builder = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE);
-    builder.thread_stack_size(quorate_io::sqlite::STACK_BYTES);
+    builder.thread_stack_size(quorate_sqlite::STACK_BYTES);
     builder.build().map_err(|error| {
         Error::Storage(format!(
             "cannot start the async I/O runtime: {error}; check the thread and open-file limits"

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, FromArgMatches as _, ValueEnum};
-use quorate_core::configuration;
-use quorate_core::configuration::{Registration, Rejection, check_server_name};
-use quorate_core::node::JoinOptions;
-use quorate_io::config::{PublicAddress, Secret};
-use quorate_io::runtime::RESULT_BYTES_DEFAULT;
+use quorate_config::{PublicAddress, Secret};
+use quorate_node::JoinOptions;
+use quorate_node::configuration;
+use quorate_node::configuration::{Registration, Rejection, check_server_name};
+use quorate_runtime::RESULT_BYTES_DEFAULT;
 
 use super::backup::BackupArgs;
 use super::local_reads::LocalReadArgs;

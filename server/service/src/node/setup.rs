@@ -3,19 +3,20 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
-use quorate_core::node::{ClusterLimits, ClusterOptions};
-use quorate_core::shard::ShardLimits;
-use quorate_core::stats::Certificate;
-use quorate_core::{Limits, NodeConfig};
-use quorate_io::backup::BackupStore;
-use quorate_io::config::{
+use quorate_backup_store::BackupStore;
+use quorate_config::{
     ConfigError, DatabaseConfig, Hazelcast, Level, Secret, Settings as FileSettings, Variables,
 };
-use quorate_io::discovery::Sources;
-use quorate_io::net::{Credentials, MulticastConfig, NetConfig};
-use quorate_io::runtime::{LocalGrant, RuntimeConfig};
-use quorate_io::{memory, net};
+use quorate_discovery::Sources;
+use quorate_net as net;
+use quorate_net::{Credentials, MulticastConfig, NetConfig};
+use quorate_node::configuration::{Configuration, DatabaseRules, check_server_name};
+use quorate_node::shard::ShardLimits;
+use quorate_node::stats::Certificate;
+use quorate_node::{ClusterLimits, ClusterOptions};
+use quorate_node::{Limits, NodeConfig};
+use quorate_runtime::{LocalGrant, RuntimeConfig};
+use quorate_system::memory;
 use tracing::{info, warn};
 
 use super::advertise::Advertise;
@@ -84,7 +85,7 @@ pub(super) fn prepare(args: &Settings) -> Result<StartupConfig, Error> {
         .map_or(ShardLimits::default().transaction_bytes_max, |megabytes| megabytes * 1_000_000);
     let (backup_settings, backup) = args.backup.prepare()?.unzip();
     let cluster = ClusterOptions {
-        release: quorate_core::Release::CURRENT,
+        release: quorate_node::Release::CURRENT,
         name: args.name.clone(),
         group: settings.group.clone(),
         generated_password: passwords.generated_in.is_some(),
@@ -96,7 +97,7 @@ pub(super) fn prepare(args: &Settings) -> Result<StartupConfig, Error> {
         listed_servers: Vec::new(),
         multicast: settings.multicast.is_some(),
         defaults: settings.defaults.clone(),
-        timings: quorate_core::Timings {
+        timings: quorate_node::Timings {
             replace_after: args.membership.replace_after,
             ..settings.timings.clone()
         },
@@ -108,14 +109,14 @@ pub(super) fn prepare(args: &Settings) -> Result<StartupConfig, Error> {
     let local_reads = args.local_reads.grants()?;
     let node = NodeConfig {
         cluster,
-        node_limits: quorate_core::node::NodeLimits::default(),
+        node_limits: quorate_node::NodeLimits::default(),
         shards: Some(fit_to_memory(ShardLimits {
             copy_rate_max,
             transaction_bytes_max,
             ..args.timeouts.shard_limits()
         })),
         request_memory: crate::admission::budget().clone(),
-        sqlite_version: quorate_io::sqlite::sqlite_version(),
+        sqlite_version: quorate_sqlite::sqlite_version(),
         backup: backup_settings,
         backup_recipients: args.backup.recipients()?,
         local_access: None,

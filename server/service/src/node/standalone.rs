@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_io::config::Secret;
-use quorate_io::log_store::is_data_dir;
+use quorate_config::Secret;
+use quorate_log_store::is_data_dir;
 use tempfile::TempDir;
 
 use super::{DATA_DEFAULT, Settings};

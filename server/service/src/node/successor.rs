@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quorate_core::engine::Engine as _;
-use quorate_core::raft::{Index, Snapshot};
-use quorate_core::recovery::enter_successor;
-use quorate_core::sql::Position;
-use quorate_core::{LogId, Recovered, Window};
-use quorate_io::log_store::{self, DataDir, OfflineView, StoreError};
-use quorate_io::snapshot::CopyFiles;
+use quorate_copies::CopyFiles;
+use quorate_log_store::{self as log_store, DataDir, OfflineView, StoreError};
+use quorate_node::engine::Engine as _;
+use quorate_node::raft::{Index, Snapshot};
+use quorate_node::recovery::enter_successor;
+use quorate_node::sql::Position;
+use quorate_node::{LogId, Recovered, Window};
 use tracing::warn;
 
 use crate::Error;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use quorate_client::{Client, ClusterView, Options, ReadConsistency};
-use quorate_core::NodeId;
-use quorate_core::client::Layout;
-use quorate_core::sql::{
+use quorate_node::NodeId;
+use quorate_node::client::Layout;
+use quorate_node::sql::{
     Consistency, Op, Reply, Request, RequestError, Response, Statement, Statements,
 };
 use tokio::time::{Instant, timeout_at};
@@ -251,9 +251,9 @@ async fn send(client: &Client, op: Op, transaction: Statements, deadline: Instan
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::sql::ConsistencyToken;
-    use quorate_core::sql::Position;
-    use quorate_core::{DatabaseId, LogId};
+    use quorate_node::sql::ConsistencyToken;
+    use quorate_node::sql::Position;
+    use quorate_node::{DatabaseId, LogId};
 
     use super::*;
 

@@ -9,9 +9,9 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use futures_util::stream;
 use quorate_client::{Client, ClusterView};
-use quorate_core::NodeId;
-use quorate_core::client::Layout;
-use quorate_core::configuration::{CopyStatus, ServerStatus};
+use quorate_node::NodeId;
+use quorate_node::client::Layout;
+use quorate_node::configuration::{CopyStatus, ServerStatus};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
@@ -45,7 +45,7 @@ struct ProxyServerView {
 
 impl ProxyLayoutView {
     fn of(layout: &Layout) -> Self {
-        let server = |server: &quorate_core::client::LayoutServer| ProxyServerView {
+        let server = |server: &quorate_node::client::LayoutServer| ProxyServerView {
             id: server.node.to_string(),
             name: server.name.clone(),
             status: if server.is_online { ServerStatus::Online } else { ServerStatus::Away },
@@ -56,7 +56,7 @@ impl ProxyLayoutView {
             server: layout.name_of(*node),
             status: status.to_string(),
         };
-        let shard = |shard: &quorate_core::client::LayoutShard| LayoutShard {
+        let shard = |shard: &quorate_node::client::LayoutShard| LayoutShard {
             database: shard.database.clone(),
             shard: shard.name.clone(),
             owner: shard.owner.map(|owner| layout.name_of(owner)),

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ConnectError, Options, ReadConsistency};
-use quorate_core::client::Layout;
+use quorate_node::client::Layout;
 use tokio::sync::OnceCell;
 
 use super::Proxy;

@@ -13,9 +13,9 @@ mod undo;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use quorate_io::backup::{BackupError, BackupReader, BackupStore, Identities};
-use quorate_io::sqlite::scratch_directory;
+use quorate_backup_store::{BackupError, BackupReader, BackupStore, Identities};
 use quorate_service::api::timelines::{Fate, RangeView, TimelineView};
+use quorate_sqlite::scratch_directory;
 use tempfile::TempDir;
 
 use crate::api_client::Client;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::DecimalBytes;
-use quorate_io::backup::{Observer, StoreEvent};
+use quorate_backup_store::{Observer, StoreEvent};
 
 /// The least time between two lines of a kind.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
 //! `quorate backups recipients`: shows or sets the keys of the cluster's continuous backup.
 
 use clap::Args;
-use quorate_io::backup::recipient_keys;
+use quorate_backup_store::recipient_keys;
 use quorate_service::api::backup::RecipientsRequest;
 use quorate_service::api::view::StatusView;
 use ureq::http::Method;

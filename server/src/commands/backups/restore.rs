@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_core::backup::{ClockDoubt, LogPlace, RestoreTarget, Timeline, Watermark};
-use quorate_core::configuration::MAIN;
-use quorate_core::{Index, WallTime};
-use quorate_io::backup::{
+use quorate_backup_store::{
     BackupError, BackupReader, History, RestorePoint, format_time, read_time, timeline_id,
     wall_clock,
 };
+use quorate_node::backup::{ClockDoubt, LogPlace, RestoreTarget, Timeline, Watermark};
+use quorate_node::configuration::MAIN;
+use quorate_node::{Index, WallTime};
 use quorate_service::api::databases::CreateRequest;
 use quorate_service::api::view::StatusView;
 use serde_json::json;

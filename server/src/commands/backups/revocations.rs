@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::backup::Timeline;
-use quorate_core::configuration::Revocation;
-use quorate_io::backup::BackupReader;
+use quorate_backup_store::BackupReader;
+use quorate_node::backup::Timeline;
+use quorate_node::configuration::Revocation;
 use quorate_service::api::view::StatusView;
 use quorate_service::auth::unix_time;
 use ureq::http::Method;

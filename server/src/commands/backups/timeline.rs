@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use quorate_core::WallTime;
-use quorate_core::configuration::MAIN;
-use quorate_io::backup::{BackupReader, History, select_history, timeline_id};
+use quorate_backup_store::{BackupReader, History, select_history, timeline_id};
+use quorate_node::WallTime;
+use quorate_node::configuration::MAIN;
 use quorate_service::api::timelines::{Fate, TimelineView, fates};
 
 use super::{format_ranges, working_dir};

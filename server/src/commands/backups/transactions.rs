@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_core::WallTime;
-use quorate_io::backup::{Committed, History, format_time, read_time};
-use quorate_io::sqlite::{RowCounts, Summary};
+use quorate_backup_store::{Committed, History, format_time, read_time};
+use quorate_node::WallTime;
+use quorate_sqlite::{RowCounts, Summary};
 use serde::Serialize;
 
 use super::timeline::{Point, find_history};
@@ -114,7 +114,9 @@ pub(super) fn run(args: &Transactions) -> Result<(), Failure> {
 fn last_write(history: &History) -> WallTime {
     let segments = history.catalog.segments.iter();
     let with_times = segments.clone().map(|it| it.committed).max().filter(|it| it.0 > 0);
-    with_times.or(segments.map(|it| it.sealed).max()).unwrap_or_else(quorate_io::backup::wall_clock)
+    with_times
+        .or(segments.map(|it| it.sealed).max())
+        .unwrap_or_else(quorate_backup_store::wall_clock)
 }
 
 fn view(Committed { place, time, user, summary }: &Committed) -> TransactionView<'_> {

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use quorate_backup_store::{BackupReader, Committed, History, format_time};
 use quorate_client::{Client, Error};
-use quorate_core::Index;
-use quorate_core::backup::LogPlace;
-use quorate_core::sql::application::{Application, Definitions, Feature};
-use quorate_core::sql::connection::{Connection, ConnectionError, Transport};
-use quorate_core::sql::{Op, Response, Statement, Statements, TransactionKey, Value};
-use quorate_io::backup::{BackupReader, Committed, History, format_time};
-use quorate_io::sqlite::{self, Conflicts, TablePlan, UndoError, UndoOutcome};
+use quorate_node::Index;
+use quorate_node::backup::LogPlace;
+use quorate_node::sql::application::{Application, Definitions, Feature};
+use quorate_node::sql::connection::{Connection, ConnectionError, Transport};
+use quorate_node::sql::{Op, Response, Statement, Statements, TransactionKey, Value};
+use quorate_sqlite::{self as sqlite, Conflicts, TablePlan, UndoError, UndoOutcome};
 use serde_json::json;
 use tokio::runtime::Runtime;
 

@@ -1,6 +1,6 @@
 //! Writes CSV whose quotes tell an import the type of each value.
 
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 
 use crate::commands::import::columns::ColumnKind;
 use crate::commands::import::csv::{NULL_MARK, looks_like_json, repeats_header};

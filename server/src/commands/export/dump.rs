@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use quorate_core::sql::Value;
-use quorate_core::sql::lexer::{Token, lexemes};
+use quorate_node::sql::Value;
+use quorate_node::sql::lexer::{Token, lexemes};
 
 use super::table::{for_each_batch, select, stored_columns};
 use crate::commands::row_format::text_of;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use flate2::write::GzEncoder;
-use quorate_core::sql::Statement;
+use quorate_node::sql::Statement;
 
 use self::dump::DumpOptions;
 use self::rows::RowWriter;

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use quorate_core::sql::{Column, Value};
+use quorate_node::sql::{Column, Value};
 use quorate_service::escape::printable;
 
 use super::Format;

@@ -1,6 +1,6 @@
 //! Reads all rows of a table.
 
-use quorate_core::sql::{Column, Statement, Value};
+use quorate_node::sql::{Column, Statement, Value};
 
 use crate::commands::row_format::text_of;
 use crate::commands::script::literals::quoted;

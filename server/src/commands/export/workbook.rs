@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 
 use quick_xml::escape::escape;
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 use zip::ZipWriter;
 use zip::write::{SimpleFileOptions, StreamWriter};
 

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 
 use super::numbers::{Number, NumberFormat};
 use super::options::ImportOptions;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
-use quorate_core::sql::{Statement, Value};
-use quorate_io::sqlite::PackedRows;
+use quorate_node::sql::{Statement, Value};
+use quorate_sqlite::PackedRows;
 
 use super::columns::{Column, match_names};
 use super::options::{ImportOptions, OnConflict};

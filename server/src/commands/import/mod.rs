@@ -14,7 +14,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum as _};
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 use quorate_service::escape::printable;
 
 use self::columns::{Column, ColumnKind};

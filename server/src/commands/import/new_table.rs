@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 
 use super::columns::{is_null_word, is_wanted, untyped_value};
 use super::numbers::NumberFormat;

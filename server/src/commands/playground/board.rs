@@ -5,9 +5,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_client::ClusterView;
-use quorate_core::NodeId;
-use quorate_core::configuration::CopyStatus;
-use quorate_core::node::{Blocked, ConditionReport};
+use quorate_node::NodeId;
+use quorate_node::configuration::CopyStatus;
+use quorate_node::{Blocked, ConditionReport};
 
 use super::DATABASE;
 use super::nodes::ProcessState;

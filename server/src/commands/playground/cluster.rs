@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_client::Options;
-use quorate_core::State;
-use quorate_core::configuration::{Grants, UserRole};
+use quorate_node::State;
+use quorate_node::configuration::{Grants, UserRole};
 use quorate_service::api::databases::CreateRequest;
 use quorate_service::api::users::{NewToken, UserRequest};
 use quorate_service::api::view::{ServerHealth, StatusView};

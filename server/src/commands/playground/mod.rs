@@ -37,7 +37,7 @@ use crate::exit::Failure;
 const DATABASE: &str = "demo";
 /// The README starts the playground from a development build, whose speed a newcomer should not take
 /// for that of Quorate.
-const BUILD_NOTICE: Option<&str> = match quorate_core::IS_DEV_BUILD {
+const BUILD_NOTICE: Option<&str> = match quorate_system::IS_DEV_BUILD {
     true => Some("figures of a development build; a release is several times faster"),
     false => None,
 };

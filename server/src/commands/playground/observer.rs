@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate_client as client;
-use quorate_core::node::ConditionReport;
+use quorate_node::ConditionReport;
 use quorate_service::api::copy_status::CopyStatusView;
 use quorate_service::api::view::StatusView;
 

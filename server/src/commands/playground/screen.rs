@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::configuration::CopyStatus;
+use quorate_node::configuration::CopyStatus;
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Length, Min};
 use ratatui::layout::{Layout, Rect};
@@ -210,7 +210,7 @@ mod tests {
         let screen = render(&board(3), (80, 24));
         assert_eq!(
             screen.contains("a release is several times faster"),
-            quorate_core::IS_DEV_BUILD
+            quorate_system::IS_DEV_BUILD
         );
     }
 

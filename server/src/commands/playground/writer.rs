@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Error, ReadConsistency};
-use quorate_core::sql::RequestError;
+use quorate_node::sql::RequestError;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;

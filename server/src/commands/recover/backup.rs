@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use quorate_core::backup::{RestoreTarget, Timeline};
-use quorate_core::recovery::{BackupEnd, RecoveryPlan, Source};
-use quorate_core::{ClusterId, LogId};
-use quorate_io::backup::{BackupReader, History};
+use quorate_backup_store::{BackupReader, History};
+use quorate_node::backup::{RestoreTarget, Timeline};
+use quorate_node::recovery::{BackupEnd, RecoveryPlan, Source};
+use quorate_node::{ClusterId, LogId};
 use quorate_service::api::maintenance::RestoreResponse;
 use tempfile::TempDir;
 

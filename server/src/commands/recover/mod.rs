@@ -7,7 +7,7 @@ mod text;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorate_core::recovery::{RecoveryPlan, RecoveryRequest, ShardPlan, Source};
+use quorate_node::recovery::{RecoveryPlan, RecoveryRequest, ShardPlan, Source};
 use quorate_service::api::admin::Change;
 
 use self::backup::Backup;

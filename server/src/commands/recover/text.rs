@@ -1,7 +1,7 @@
 //! Describes a recovery to the operator.
 
-use quorate_core::recovery::{CopyPlan, RecoveryPlan, ShardPlan, Source};
-use quorate_core::sql::Position;
+use quorate_node::recovery::{CopyPlan, RecoveryPlan, ShardPlan, Source};
+use quorate_node::sql::Position;
 
 pub(super) fn name(shard: &ShardPlan) -> String {
     format!("{}/{}", shard.database, shard.shard)

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_core::WallTime;
-use quorate_io::backup::{BackupReader, format_time};
+use quorate_backup_store::{BackupReader, format_time};
+use quorate_node::WallTime;
 use quorate_service::api::admin::{FinishRequest, RestorationRequest, TieBreakerRequest};
 use quorate_service::api::databases::DatabaseView;
 use quorate_service::api::view::StatusView;
@@ -52,7 +52,7 @@ pub(crate) struct RestoreCluster {
     store: StoreArgs,
     /// Restore the databases that existed at this time, with exactly the transactions committed by
     /// then [default: everything in the backup]
-    #[arg(long, value_name = "TIME", value_parser = quorate_io::backup::read_time, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = quorate_backup_store::read_time, allow_hyphen_values = true)]
     at: Option<WallTime>,
     /// The cluster to restore: its group name, its id or a prefix of that [default: the only one at
     /// the location, or else the only one of this cluster's group]

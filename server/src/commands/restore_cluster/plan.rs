@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use quorate_core::backup::{Manifest, ManifestName, RestoreTarget, SnapshotName};
-use quorate_core::configuration::{
+use quorate_backup_store::{BackupReader, History, format_time};
+use quorate_node::backup::{Manifest, ManifestName, RestoreTarget, SnapshotName};
+use quorate_node::configuration::{
     AllowedOrigins, Credentials, DatabaseRules, Grants, HostRejection, MAIN,
 };
-use quorate_core::{ClusterId, ClusterVersion, WallTime};
-use quorate_io::backup::{BackupReader, History, format_time};
+use quorate_node::{ClusterId, ClusterVersion, WallTime};
 use quorate_service::api::databases::CreateRequest;
 use quorate_service::api::settings::SettingsJson;
 use quorate_service::api::version::VersionView;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use quorate_core::configuration::{DatabaseRules, PlacementRule, Role, Settings, WILDCARD};
+use quorate_node::configuration::{DatabaseRules, PlacementRule, Role, Settings, WILDCARD};
 use quorate_service::api::view::ServerView;
 
 use crate::exit::Failure;

@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::backup::{Manifest, ManifestName};
-use quorate_core::{ClusterId, WallTime};
-use quorate_io::backup::{BackupError, BackupReader, History, format_time};
+use quorate_backup_store::{BackupError, BackupReader, History, format_time};
+use quorate_node::backup::{Manifest, ManifestName};
+use quorate_node::{ClusterId, WallTime};
 use quorate_service::api::view::StatusView;
 
 use crate::exit::Failure;

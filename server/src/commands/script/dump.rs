@@ -1,6 +1,6 @@
 //! Recognizes the statements of a dump that cannot be run as they are.
 
-use quorate_core::sql::lexer::{Token, Tokens};
+use quorate_node::sql::lexer::{Token, Tokens};
 
 use super::literals::LiteralInsert;
 
@@ -117,7 +117,7 @@ pub(super) fn created_table(sql: &str) -> Option<String> {
 
 fn is_skipped(table: &str) -> bool {
     matches!(table, "sqlite_stat2" | "sqlite_stat3" | "_quorate_meta" | "_quorate_notes")
-        || table == quorate_core::feed::TABLE
+        || table == quorate_node::feed::TABLE
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use quorate_core::sql::lexer::{Token, Tokens};
-use quorate_core::sql::{Statement, Value};
+use quorate_node::sql::lexer::{Token, Tokens};
+use quorate_node::sql::{Statement, Value};
 
 use super::statement::first_word;
 
@@ -143,7 +143,7 @@ pub(crate) fn parse_blob_literal(text: &str) -> Option<Vec<u8>> {
 pub(crate) fn identifier(name: &str) -> String {
     let is_word = name.starts_with(|c: char| !c.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    match is_word && !quorate_io::sqlite::is_keyword(name) {
+    match is_word && !quorate_sqlite::is_keyword(name) {
         true => name.to_owned(),
         false => quoted(name, '"'),
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Read as _};
 
-use quorate_core::sql::lexer::Scanner;
+use quorate_node::sql::lexer::Scanner;
 
 use super::literals::{INVALID_BYTE, cast_invalid_text};
 use super::statement::split;

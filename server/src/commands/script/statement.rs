@@ -1,7 +1,7 @@
 //! Finds the end of SQL statements using the rules of `sqlite3_complete`, including strings,
 //! comments and trigger bodies.
 
-use quorate_core::sql::lexer::{Scanner, Token, Tokens, statements};
+use quorate_node::sql::lexer::{Scanner, Token, Tokens, statements};
 
 /// A statement, with its semicolon if it has one.
 #[derive(Clone, PartialEq, Eq, Debug)]

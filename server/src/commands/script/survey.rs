@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_core::sql::lexer::Tokens;
+use quorate_node::sql::lexer::Tokens;
 
 use super::dump::{DumpParser, DumpStatement, created_table};
 use super::statement::first_word;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use indicatif::HumanBytes;
-use quorate_core::NodeId;
-use quorate_core::client::{Layout, LayoutShard};
-use quorate_core::configuration::CopyStatus;
+use quorate_node::NodeId;
+use quorate_node::client::{Layout, LayoutShard};
+use quorate_node::configuration::CopyStatus;
 use quorate_service::api::copy_status::CopyStatusView;
 
 use crate::api_client::Client;

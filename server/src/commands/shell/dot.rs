@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 use quorate_service::escape::printable;
 
 use super::errors::ShellError;

@@ -1,8 +1,8 @@
 //! Converts client errors to shell messages and exit codes.
 
 use quorate_client::{ConnectError, Error, SqlErrorKind};
-use quorate_core::client::Layout;
-use quorate_core::sql::RequestError;
+use quorate_node::client::Layout;
+use quorate_node::sql::RequestError;
 use quorate_service::hrana::StreamError;
 use quorate_service::native::is_version_refusal;
 

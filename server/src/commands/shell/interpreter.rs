@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use quorate_core::sql::lexer::Tokens;
-use quorate_core::sql::{Statement, StatementKind};
+use quorate_node::sql::lexer::Tokens;
+use quorate_node::sql::{Statement, StatementKind};
 use quorate_service::escape::printable;
 use quorate_service::hrana::StreamedRows;
 

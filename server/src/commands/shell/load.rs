@@ -1,6 +1,6 @@
 //! Runs a whole script in one transaction, in place of any that the script has itself.
 
-use quorate_core::sql::StatementKind;
+use quorate_node::sql::StatementKind;
 
 use super::errors::ShellError;
 use super::interpreter::{FAILED_DUMP, Interpreter, TRUNCATED_STATEMENT, without_commit};

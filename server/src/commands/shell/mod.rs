@@ -20,7 +20,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorate_core::client::LayoutShard;
+use quorate_node::client::LayoutShard;
 use quorate_service::escape::printable;
 
 use self::completion::{CompletionNames, NAMES_MAX};

@@ -1,7 +1,7 @@
 //! Tracks which node a client is connected to, in order to report failovers.
 
 use quorate_client::ClusterView;
-use quorate_core::NodeId;
+use quorate_node::NodeId;
 
 /// The node that the client was last seen connected to.
 pub(crate) struct ServerTracker {

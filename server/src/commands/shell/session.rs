@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::{self as client, Client};
-use quorate_core::client::{Layout, LayoutShard};
-use quorate_core::configuration::MAIN;
-use quorate_core::sql::{Rows, Statement, Value};
-use quorate_io::sqlite::is_query;
+use quorate_node::client::{Layout, LayoutShard};
+use quorate_node::configuration::MAIN;
+use quorate_node::sql::{Rows, Statement, Value};
 use quorate_service::escape::printable;
 use quorate_service::hrana::{EmbeddedStream, StreamError, StreamedRows};
 use quorate_service::proxy::ProxyCaller;
+use quorate_sqlite::is_query;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind};
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_core::sql::Statement;
+use quorate_node::sql::Statement;
 use quorate_service::hrana::values_bytes;
 
 use super::errors::ShellError;

@@ -5,8 +5,8 @@ mod results;
 use std::io::{self, BufReader};
 
 use clap::Args;
-use quorate_io::sqlite::is_query;
 use quorate_service::api::sql::{ConsistencyBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
+use quorate_sqlite::is_query;
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_core::sql::Value;
+use quorate_node::sql::Value;
 use quorate_service::http::routes::sql::value;
 use serde::Deserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};

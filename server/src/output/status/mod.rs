@@ -9,7 +9,7 @@ mod tests;
 use std::fmt::Write;
 
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
-use quorate_core::configuration::{Registration, Role};
+use quorate_node::configuration::{Registration, Role};
 use quorate_service::api::problems::all_problems;
 use quorate_service::api::view::{LogView, ServerHealth, ServerView, StatusView};
 

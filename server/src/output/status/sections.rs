@@ -6,7 +6,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use quorate_core::stats::PacketCount;
+use quorate_node::stats::PacketCount;
 use quorate_service::api::cluster_stats::{
     COPY_LEGEND, LatencyView, MessageCounts, PairLatency, PairMessages, ShardRow, WriteAvailability,
 };

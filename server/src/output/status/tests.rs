@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use quorate_core::node::{Cause, Condition, ShardName, Subject};
-use quorate_core::{Counters, NoQuorum, State};
+use quorate_node::{Cause, Condition, ShardName, Subject};
+use quorate_node::{Counters, NoQuorum, State};
 use quorate_service::api::cluster_stats::ClusterStats;
 use quorate_service::api::view::QuorumView;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::Time;
-use quorate_core::client::{Input, TicketId};
-use quorate_core::sql::{
+use quorate_node::Time;
+use quorate_node::client::{Input, TicketId};
+use quorate_node::sql::{
     Consistency, Op, Reply, Request, RequestError, Response, Statement, Statements, Value,
 };
 

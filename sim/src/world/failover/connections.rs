@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use quorate_core::client::{ConnectionId, Input, ToClient, ToServer};
+use quorate_node::client::{ConnectionId, Input, ToClient, ToServer};
 
 use super::{FailoverClients, FailoverEvent};
 use crate::counts::Count;

@@ -2,7 +2,7 @@
 //! clock errors. Transactions are too short for random faults to hit them often, so some faults are
 //! aimed at them.
 
-use quorate_core::sql::ShardId;
+use quorate_node::sql::ShardId;
 
 use super::FailoverEvent;
 use crate::network::MS;

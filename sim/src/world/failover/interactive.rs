@@ -10,10 +10,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::Index;
-use quorate_core::client::{Input, TicketId};
-use quorate_core::connection::{Connection, ConnectionError};
-use quorate_core::sql::{
+use quorate_node::Index;
+use quorate_node::client::{Input, TicketId};
+use quorate_node::connection::{Connection, ConnectionError};
+use quorate_node::sql::{
     Loss, Op, Position, Reply, RequestError, Response, Rows, ShardId, Statement, Statements,
     TransactionId,
 };

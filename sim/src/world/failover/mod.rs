@@ -13,11 +13,11 @@ mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::client::{
+use quorate_node::client::{
     Client, ClientConfig, ConnectionId, Event, Input, Output, TicketId, ToClient, ToServer,
 };
-use quorate_core::sql::{Op, Request, SessionId, ShardId, TransactionId};
-use quorate_core::{ClusterId, LogId};
+use quorate_node::sql::{Op, Request, SessionId, ShardId, TransactionId};
+use quorate_node::{ClusterId, LogId};
 
 use connections::Connection;
 pub(super) use connections::client_address;
@@ -114,7 +114,7 @@ struct App {
     /// The register that it last read, and the value.
     last_read: Option<(i64, i64)>,
     /// The server that the client used most recently.
-    current_server: Option<quorate_core::NodeId>,
+    current_server: Option<quorate_node::NodeId>,
     layouts: LayoutHistory,
     guarantees: SessionGuarantees,
     /// The number of consecutive failed requests in the fault-free phase.
@@ -306,7 +306,7 @@ impl World {
         let Some(client) = app.client.as_mut() else { return Ok(()) };
         if let Input::Received(_, ToClient::Progress(_)) = input {
             // The client adds its own failover time to the server's grace period.
-            let until = local + quorate_core::shard::PROGRESS_GRACE * 2;
+            let until = local + quorate_node::shard::PROGRESS_GRACE * 2;
             app.pending
                 .values_mut()
                 .for_each(|request| request.deadline = request.deadline.max(until));

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::client::{
+use quorate_node::client::{
     ConnectionId, Input as ClientInput, Layout, LayoutChanges, Service, ServiceAction, ToClient,
     ToServer, greeting,
 };
-use quorate_core::engine::Work;
-use quorate_core::sql::{Op, Reply, RequestError, Response, ShardId};
-use quorate_core::transfer::CopyReport;
-use quorate_core::{CommandId, Input, LogId, NodeId};
+use quorate_node::engine::Work;
+use quorate_node::sql::{Op, Reply, RequestError, Response, ShardId};
+use quorate_node::transfer::CopyReport;
+use quorate_node::{CommandId, Input, LogId, NodeId};
 
 use crate::checks::workloads::{Operation, RequestRecord, ShardProgress};
 use crate::counts::Count;

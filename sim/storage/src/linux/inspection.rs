@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::sql::{Position, Value};
-use quorate_core::{Index, Term};
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::sql::{Position, Value};
+use quorate_node::{Index, Term};
 use quorate_sim::storage::UNMODELLED;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags, Result};

@@ -4,9 +4,11 @@ use std::cell::RefCell;
 use std::io::ErrorKind;
 use std::rc::Rc;
 
-use quorate_core::raft::{Entry, LogRead, UnreadableEntry};
-use quorate_core::{Identity, Index, LogId, Recovered, StorageOp, Window};
-use quorate_io::log_store::{self, BlockingStore, DataDir, OfflineView, Options, StoreError};
+use quorate_log_store::{
+    self as log_store, BlockingStore, DataDir, OfflineView, Options, StoreError,
+};
+use quorate_node::raft::{Entry, LogRead, UnreadableEntry};
+use quorate_node::{Identity, Index, LogId, Recovered, StorageOp, Window};
 use quorate_sim::Violation;
 use quorate_sim::outcome::CheckResult;
 use quorate_sim::storage::{Context, Ending, LogStore};
@@ -228,7 +230,7 @@ impl LogStore for FileVolume {
     fn read(&mut self, log: LogId, read: LogRead) -> Result<Vec<Entry>, UnreadableEntry> {
         let _entered = os::enter(&self.log.disk);
         let store = self.log.store.as_ref().expect("only a running process reads");
-        quorate_io::runtime::read_entries(&store.reader(), log, read)
+        quorate_runtime::read_entries(&store.reader(), log, read)
     }
 
     fn corrupt(&mut self, log: LogId, entries: &[Index], context: &mut Context<'_>) -> bool {

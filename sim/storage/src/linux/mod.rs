@@ -26,7 +26,7 @@ use quorate_sim::{Options, Report, Violation, run_plan, say};
 use self::tier::FileTier;
 
 #[global_allocator]
-static ALLOCATOR: quorate_io::Allocator = quorate_io::Allocator;
+static ALLOCATOR: quorate_system::Allocator = quorate_system::Allocator;
 
 /// Deterministic simulator that runs Quorate nodes on SQLite and the log store, with faults in their
 /// files.
@@ -129,7 +129,7 @@ impl Campaign {
             (self.keep_going || reports.iter().all(Report::is_clean)).then_some(seed)
         };
         std::thread::scope(|scope| {
-            for _ in 0..self.jobs.unwrap_or_else(quorate_io::cores).max(1) {
+            for _ in 0..self.jobs.unwrap_or_else(quorate_system::cores).max(1) {
                 scope.spawn(|| {
                     while let Some(seed) = next_seed() {
                         let report = self.run_seed(seed);

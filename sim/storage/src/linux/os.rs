@@ -50,7 +50,7 @@ impl Simulation {
         let _ = std::fs::remove_dir_all(&dir);
         std::fs::create_dir(&dir)?;
         // All nodes share the process, so none may come near one of its limits.
-        quorate_io::tenant::set_sql_memory_limit(1 << 40);
+        quorate_sqlite::tenant::set_sql_memory_limit(1 << 40);
         let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
         // SAFETY: both calls get a valid structure.
         unsafe {
@@ -58,7 +58,7 @@ impl Simulation {
             limit.rlim_cur = limit.rlim_max;
             libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
         }
-        quorate_io::task::use_steps();
+        quorate_sqlite::task::use_steps();
         NOW.set(Some(0));
         RANDOM.set(seed);
         Ok(Self(TEMPORARY.get_or_init(|| dir)))

@@ -4,7 +4,7 @@
 //! full-text index of the items. Other triggers follow the workloads' tables, so that their
 //! transactions run triggers too. The statistics of `x_plans` decide which index a query uses.
 
-use quorate_core::sql::Statement;
+use quorate_node::sql::Statement;
 use quorate_sim::storage::Context;
 
 const SCHEMA: [&str; 12] = [

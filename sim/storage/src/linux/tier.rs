@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_core::Identity;
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Effect, Engine as _, Fault, SqlLimits, Work};
-use quorate_core::sql::{Statement, Value};
-use quorate_io::sqlite::{EffectChange, SqliteEngine};
+use quorate_node::Identity;
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::engine::{Effect, Engine as _, Fault, SqlLimits, Work};
+use quorate_node::sql::{Statement, Value};
 use quorate_sim::plan::{Action, Plan};
 use quorate_sim::storage::{Context, Edit, Tier, Volume};
+use quorate_sqlite::{EffectChange, SqliteEngine};
 
 use super::disk::{Disk, expect};
 use super::inspection::{FILE, Inspector, Scratch, is_modelled, to_value};

@@ -7,23 +7,23 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
-use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Fault, Work};
-use quorate_core::node::DirectRead;
-use quorate_core::shard::{
+use quorate_copies::{CopyFiles, EvictionPolicy, SnapshotSource, UploadFile};
+use quorate_node::DirectRead;
+use quorate_node::engine::memory::MemoryEngine;
+use quorate_node::engine::{Fault, Work};
+use quorate_node::shard::{
     EngineCall, EngineCallKind, EngineResponse, RequestId, StageId, VerifyMark,
 };
-use quorate_core::sql::{Position, Response, Statement};
-use quorate_core::transfer::{ChunkData, CopyCall, CopyResult};
-use quorate_core::{Generation, Identity, LogId, NodeId, Recovered};
-use quorate_io::runtime::SteppedCopies;
-use quorate_io::snapshot::{CopyFiles, EvictionPolicy, SnapshotSource, UploadFile};
-use quorate_io::task::{Step, take_steps};
+use quorate_node::sql::{Position, Response, Statement};
+use quorate_node::transfer::{ChunkData, CopyCall, CopyResult};
+use quorate_node::{Generation, Identity, LogId, NodeId, Recovered};
+use quorate_runtime::SteppedCopies;
 use quorate_sim::Violation;
 use quorate_sim::outcome::CheckResult;
 use quorate_sim::storage::{
     Context, CopyId, CopyImage, Damage, Ending, InjectedFault, LogStore, TaggedResponse, Volume,
 };
+use quorate_sqlite::task::{Step, take_steps};
 
 use super::counts::count;
 use super::disk::{Disk, Trouble, expect};

@@ -1,6 +1,6 @@
 //! Plain SQLite in this process: one connection, no network and no replication.
 
-use quorate_sqlite as _;
+use quorate_sqlite_sys as _;
 use quorate_tests::Lab;
 use rusqlite::{Connection, params_from_iter};
 

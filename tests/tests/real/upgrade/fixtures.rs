@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_core::{ClusterVersion, Versions};
+use quorate_node::{ClusterVersion, Versions};
 use quorate_tests::{CheckOutput as _, Lab, Node, eventually, files_under};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

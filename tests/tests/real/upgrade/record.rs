@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use quorate_core::ClusterVersion;
+use quorate_node::ClusterVersion;
 use quorate_tests::{CheckOutput as _, Lab, add_token};
 use serde_json::{Value, json};
 

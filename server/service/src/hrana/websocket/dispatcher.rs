@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::budget::{Overloaded, Reservation, SMALL_BYTES_MAX};
-use quorate_core::sql::StatementKind;
+use quorate_node::budget::{Overloaded, Reservation, SMALL_BYTES_MAX};
+use quorate_node::sql::StatementKind;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

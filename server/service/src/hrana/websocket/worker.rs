@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::budget::Reservation;
+use quorate_node::budget::Reservation;
 use tokio::sync::{mpsc, watch};
 
 use super::Login;

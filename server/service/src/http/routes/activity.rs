@@ -8,10 +8,10 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::activity::{Activity, ActivityId};
-use quorate_core::configuration::UserRole;
-use quorate_core::stats::StatsDetail;
-use quorate_core::{Command, NodeId};
+use quorate_node::activity::{Activity, ActivityId};
+use quorate_node::configuration::UserRole;
+use quorate_node::stats::StatsDetail;
+use quorate_node::{Command, NodeId};
 use serde_json::json;
 
 use super::databases::not_in_cluster;

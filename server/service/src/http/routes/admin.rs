@@ -4,12 +4,12 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{
+use quorate_backup_store::recipient_keys;
+use quorate_node::configuration::{
     AllowedOrigins, ConfigCommand, HostCommand, HostRejection, HostState, RecipientSource,
 };
-use quorate_core::wire::BarrierScope;
-use quorate_core::{ClusterId, Command};
-use quorate_io::backup::recipient_keys;
+use quorate_node::wire::BarrierScope;
+use quorate_node::{ClusterId, Command};
 use serde_json::json;
 
 use super::barrier::{self, Changed};

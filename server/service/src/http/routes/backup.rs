@@ -13,10 +13,10 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use quorate_core::Index;
-use quorate_core::configuration::{MAIN, ShardQueries as _, ShardRef};
-use quorate_core::sql::{Consistency, Position, Reply};
-use quorate_io::runtime::{Snapshot, SnapshotError};
+use quorate_node::Index;
+use quorate_node::configuration::{MAIN, ShardQueries as _, ShardRef};
+use quorate_node::sql::{Consistency, Position, Reply};
+use quorate_runtime::{Snapshot, SnapshotError};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 

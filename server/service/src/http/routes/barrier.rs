@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use quorate_core::configuration::ConfigCommand;
-use quorate_core::wire::BarrierScope;
-use quorate_core::{ClusterError, Command, CommandReply, ConfigVersion};
+use quorate_node::configuration::ConfigCommand;
+use quorate_node::wire::BarrierScope;
+use quorate_node::{ClusterError, Command, CommandReply, ConfigVersion};
 
 use crate::api::admin::Change;
 use crate::http::{ApiError, App};

@@ -4,10 +4,10 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::ClusterError;
-use quorate_core::configuration::Configuration;
-use quorate_core::{Command, CommandError, CommandReply, Status};
-use quorate_io::runtime::{SnapshotError, Stopped};
+use quorate_node::ClusterError;
+use quorate_node::configuration::Configuration;
+use quorate_node::{Command, CommandError, CommandReply, Status};
+use quorate_runtime::{SnapshotError, Stopped};
 use serde_json::json;
 
 use super::databases::not_in_cluster;

@@ -7,12 +7,12 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     ConfigCommand, Configuration, DatabaseRules, HostState, MAIN, PlacementEntry, Rejection,
     ShardQueries as _, ShardRef, UserRole,
 };
-use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
+use quorate_node::wire::BarrierScope;
+use quorate_node::{Command, DatabaseId, LogId, NodeId, Status};
 use serde_json::{Value, json};
 use tracing::warn;
 

@@ -119,9 +119,9 @@ pub(crate) fn sse_response(events: impl Stream<Item = Event> + Send + 'static) -
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::ConfigVersion;
-    use quorate_core::configuration::Configuration;
-    use quorate_io::runtime::Layout;
+    use quorate_node::ConfigVersion;
+    use quorate_node::configuration::Configuration;
+    use quorate_runtime::Layout;
 
     use super::*;
     use crate::http::subscribers::Subscribers;
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(next(&mut early).await, 200, "a lagging subscriber skips to the latest version");
         inbox.publish(version(201));
         assert_eq!(next(&mut early).await, 201);
-        inbox.close(quorate_core::StopReason::Left);
+        inbox.close(quorate_node::StopReason::Left);
         assert!(early.next().await.is_none(), "the stream ends when the node stops");
         drop((early, quick));
         assert!(

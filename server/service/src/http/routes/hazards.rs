@@ -1,6 +1,6 @@
 //! Finds the data that a change of the configuration would drop, and the quorums that it would end.
 
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     self, ConfigCommand, Configuration, ConfigurationQueries as _, Database, ServerStatus,
     ShardPresence, ShardRef, SqlSettings,
 };

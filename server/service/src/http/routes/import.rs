@@ -1,6 +1,6 @@
 //! `POST /db/{db}/import`: creates a database from uploaded SQLite files.
 //!
-//! The database is [loading](quorate_core::configuration::Loads) until all files are in effect. They
+//! The database is [loading](quorate_node::configuration::Loads) until all files are in effect. They
 //! come in one request, so that the node notices a client that has died.
 
 use axum::body::Body;
@@ -8,9 +8,9 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::configuration::{ConfigCommand, DatabaseRules, MAIN, Rejection};
-use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, DatabaseId};
+use quorate_node::configuration::{ConfigCommand, DatabaseRules, MAIN, Rejection};
+use quorate_node::wire::BarrierScope;
+use quorate_node::{Command, DatabaseId};
 use serde::Deserialize;
 
 use super::copies::snapshot_result;

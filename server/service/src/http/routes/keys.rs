@@ -6,7 +6,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::configuration::{HostCommand, HostState, Revocation, SigningChange};
+use quorate_node::configuration::{HostCommand, HostState, Revocation, SigningChange};
 use serde_json::json;
 
 use super::barrier::{self, Changed};

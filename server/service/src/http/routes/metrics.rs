@@ -20,10 +20,10 @@ use prometheus_client::encoding::{
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_io::metrics::{
+use quorate_sqlite::tenant;
+use quorate_system::metrics::{
     COMMIT_SECONDS, DIRECT_CALLS, DIRECT_READS, FEED_LAG_SECONDS, FSYNC_SECONDS, OWNER_ELECTIONS,
 };
-use quorate_io::tenant;
 
 use crate::api::view::StatusView;
 use crate::http::{App, ClientMetrics, unavailable};
@@ -140,7 +140,7 @@ fn node_metrics(metrics: &mut Metrics, view: &StatusView, client_metrics: &Clien
     scalar(
         "member",
         "1 if this node is a cluster member.",
-        (view.state == quorate_core::State::Member).into(),
+        (view.state == quorate_node::State::Member).into(),
     );
     scalar("coordinator", "1 if this node is the coordinator.", is_coordinator.into());
     scalar("quorum", "1 if the configuration log has a quorum.", view.no_quorum.is_none().into());

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::Status;
-use quorate_core::configuration::{ShardRef, UserRole};
+use quorate_node::Status;
+use quorate_node::configuration::{ShardRef, UserRole};
 use serde::Serialize;
 
 use crate::api::cluster_stats::{ShardRow, StatsSections, WriteAvailability};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_core::configuration;
-use quorate_core::configuration::{
+use quorate_node::configuration;
+use quorate_node::configuration::{
     ConfigCommand, Configuration, ConfigurationQueries as _, DatabaseRules, QuorumRule, Settings,
     ShardPresence,
 };
-use quorate_core::sql::{Consistency, Reply, Value};
+use quorate_node::sql::{Consistency, Reply, Value};
 
 use crate::api::databases::{ChangePlan, PlannedChanges};
 use crate::api::settings::SettingsJson;

@@ -8,8 +8,8 @@ use axum::extract::{Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::HostState;
-use quorate_core::node::ReadyFor;
+use quorate_node::ReadyFor;
+use quorate_node::configuration::HostState;
 use serde::Deserialize;
 use serde_json::json;
 

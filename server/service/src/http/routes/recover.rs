@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::configuration::{
+use quorate_node::configuration::{
     ConfigCommand, ImportOrigin, RecoveredContent, Rejection, ServerStatus, ShardRecovery,
 };
-use quorate_core::node::{Cause, Subject};
-use quorate_core::recovery::{RecoveryError, RecoveryPlan, RecoveryRequest};
-use quorate_core::wire::BarrierScope;
-use quorate_core::{ClusterError, Command, CommandError, CommandReply};
+use quorate_node::recovery::{RecoveryError, RecoveryPlan, RecoveryRequest};
+use quorate_node::wire::BarrierScope;
+use quorate_node::{Cause, Subject};
+use quorate_node::{ClusterError, Command, CommandError, CommandReply};
 use serde_json::json;
 
 use super::barrier::{self, Changed};

@@ -3,9 +3,9 @@
 
 use axum::body::{Body, Bytes};
 use futures_util::stream;
-use quorate_core::configuration::{CopyStatus, ShardQueries as _, ShardRef};
-use quorate_core::transfer::{ChunkData, ChunkLayout, CopyMessage};
-use quorate_core::{Command, CommandReply, Index, LogId, NodeId};
+use quorate_node::configuration::{CopyStatus, ShardQueries as _, ShardRef};
+use quorate_node::transfer::{ChunkData, ChunkLayout, CopyMessage};
+use quorate_node::{Command, CommandReply, Index, LogId, NodeId};
 
 use crate::http::App;
 use crate::random::random_bytes;

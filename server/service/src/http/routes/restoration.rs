@@ -2,8 +2,8 @@
 
 use axum::Extension;
 use axum::extract::State;
-use quorate_core::WallTime;
-use quorate_core::configuration::{HostCommand, Restoration, RestorationStep};
+use quorate_node::WallTime;
+use quorate_node::configuration::{HostCommand, Restoration, RestorationStep};
 use serde_json::json;
 
 use super::admin::cluster_id;

@@ -7,12 +7,12 @@ use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use quorate_core::configuration::MAIN;
-use quorate_core::node::StuckShard;
-use quorate_core::sql::{Consistency, Reply, RequestError, Value};
-use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, CommandReply, ConfigVersion};
-use quorate_io::snapshot::UploadFile;
+use quorate_copies::UploadFile;
+use quorate_node::StuckShard;
+use quorate_node::configuration::MAIN;
+use quorate_node::sql::{Consistency, Reply, RequestError, Value};
+use quorate_node::wire::BarrierScope;
+use quorate_node::{Command, CommandReply, ConfigVersion};
 use serde::Deserialize;
 use tracing::{info, warn};
 

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::{Extension, Json};
-use quorate_core::Command;
-use quorate_core::configuration::Role;
-use quorate_core::load::LoadSample;
-use quorate_core::node::{Departure, QuorumLoss, ShardName};
-use quorate_core::stats::{NodeStats, StatsDetail};
-use quorate_core::wire::BarrierScope;
+use quorate_node::Command;
+use quorate_node::configuration::Role;
+use quorate_node::load::LoadSample;
+use quorate_node::stats::{NodeStats, StatsDetail};
+use quorate_node::wire::BarrierScope;
+use quorate_node::{Departure, QuorumLoss, ShardName};
 use serde_json::{Value, json};
 
 use super::barrier::{self, Changed};

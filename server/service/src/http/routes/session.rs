@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::sql::Response as SqlResponse;
-use quorate_core::sql::{
+use quorate_node::sql::Response as SqlResponse;
+use quorate_node::sql::{
     IdempotencyKey, Op, Position, Reply, Request, RequestError, SessionId, Statements,
 };
-use quorate_core::{ClusterId, Index, LogId, Term};
+use quorate_node::{ClusterId, Index, LogId, Term};
 use serde_json::json;
 
 use super::sql::{ShardParam, shard_error_response};

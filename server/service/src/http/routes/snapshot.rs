@@ -6,11 +6,11 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::ClusterError;
-use quorate_core::backup::SnapshotFailure;
-use quorate_core::configuration::MAIN;
-use quorate_core::{Command, CommandError, CommandReply};
-use quorate_io::backup::format_time;
+use quorate_backup_store::format_time;
+use quorate_node::ClusterError;
+use quorate_node::backup::SnapshotFailure;
+use quorate_node::configuration::MAIN;
+use quorate_node::{Command, CommandError, CommandReply};
 
 use super::sql::ShardParam;
 use crate::api::backup::{SnapshotBody, SnapshotView};

@@ -8,15 +8,15 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, STANDARD_NO_PAD};
-use quorate_core::ClusterError;
-use quorate_core::CommandError;
-use quorate_core::configuration::UserRole;
-use quorate_core::spool::INLINE_BYTES;
-use quorate_core::sql::{
+use quorate_node::ClusterError;
+use quorate_node::CommandError;
+use quorate_node::configuration::UserRole;
+use quorate_node::spool::INLINE_BYTES;
+use quorate_node::sql::{
     Applied, Consistency, ConsistencyToken, Op, Position, Request, RequestError, Rows, ShardId,
     Statement, Statements, Value,
 };
-use quorate_core::{DatabaseId, Index, LogId, Term};
+use quorate_node::{DatabaseId, Index, LogId, Term};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;

@@ -16,9 +16,9 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use quorate_core::ClusterError;
-use quorate_core::stats::{NodeStats, StatsDetail, StatsUnavailable};
-use quorate_core::{Command, CommandError, CommandReply, NodeId};
+use quorate_node::ClusterError;
+use quorate_node::stats::{NodeStats, StatsDetail, StatsUnavailable};
+use quorate_node::{Command, CommandError, CommandReply, NodeId};
 use serde::Deserialize;
 
 use crate::api::cluster_stats::{ClusterStats, ClusterStatsBuilder, StatsSections};

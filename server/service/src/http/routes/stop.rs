@@ -6,10 +6,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{Registration, Role};
-use quorate_core::node::{Departure, QuorumLoss};
-use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, ConfigVersion, StopReason};
+use quorate_node::configuration::{Registration, Role};
+use quorate_node::wire::BarrierScope;
+use quorate_node::{Command, ConfigVersion, StopReason};
+use quorate_node::{Departure, QuorumLoss};
 use serde_json::json;
 
 use crate::api::admin::{StopRequest, StopResponse};

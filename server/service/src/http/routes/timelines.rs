@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
-use quorate_io::backup::{BackupReader, BackupStore};
+use quorate_backup_store::{BackupReader, BackupStore};
 
 use crate::api::timelines::TimelineView;
 use crate::http::{App, unavailable};

@@ -6,9 +6,9 @@ use axum::body::{Body, BodyDataStream, Bytes};
 use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::StreamExt as _;
-use quorate_core::configuration::{HostState, SqlSettings};
-use quorate_io::snapshot::UploadFile;
-use quorate_io::sqlite::AdoptError;
+use quorate_copies::UploadFile;
+use quorate_node::configuration::{HostState, SqlSettings};
+use quorate_sqlite::AdoptError;
 
 use crate::http::{App, error_response};
 

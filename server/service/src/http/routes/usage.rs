@@ -8,12 +8,12 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::{Extension, Json};
 use futures_util::{StreamExt as _, stream};
-use quorate_core::configuration::{ShardRef, SqlSettings, UserRole};
-use quorate_core::load::Load;
-use quorate_core::sql::feed::{FeedQuery, Page};
-use quorate_core::sql::{Consistency, Op, Request, Statement, Statements, Value};
-use quorate_core::stats::StatsDetail;
-use quorate_core::{Command, LogId};
+use quorate_node::configuration::{ShardRef, SqlSettings, UserRole};
+use quorate_node::load::Load;
+use quorate_node::sql::feed::{FeedQuery, Page};
+use quorate_node::sql::{Consistency, Op, Request, Statement, Statements, Value};
+use quorate_node::stats::StatsDetail;
+use quorate_node::{Command, LogId};
 
 use super::databases::{not_found, not_in_cluster};
 use super::status::{STATS_TIMEOUT, collect};

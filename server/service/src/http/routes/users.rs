@@ -6,8 +6,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::Command;
-use quorate_core::configuration::{
+use quorate_node::Command;
+use quorate_node::configuration::{
     AccessToken, Grants, HostCommand, HostRejection, HostState, User, UserChange,
 };
 use serde_json::{Value, json};
@@ -225,7 +225,7 @@ fn new_token(
 mod tests {
     use std::collections::BTreeMap;
 
-    use quorate_core::configuration::TokenHash;
+    use quorate_node::configuration::TokenHash;
 
     use super::*;
 

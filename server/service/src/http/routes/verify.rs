@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
-use quorate_core::configuration::{Configuration, MAIN, Role, ShardRef};
-use quorate_core::engine::ContentHash;
-use quorate_core::shard::{CopyHash, HashUnavailable, Verdict};
-use quorate_core::sql::RequestError;
-use quorate_core::{Command, CommandReply};
+use quorate_node::configuration::{Configuration, MAIN, Role, ShardRef};
+use quorate_node::engine::ContentHash;
+use quorate_node::shard::{CopyHash, HashUnavailable, Verdict};
+use quorate_node::sql::RequestError;
+use quorate_node::{Command, CommandReply};
 
 use super::sql::{ShardParam, command_error_response, shard_error_response};
 use crate::api::maintenance::{Comparison, CopyView, VerifyBody};

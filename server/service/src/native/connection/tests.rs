@@ -116,7 +116,7 @@ async fn client_of_a_distant_release_is_refused() {
     let (server_end, mut client_end) = tokio::io::duplex(1024);
     let mut hello = BytesMut::new();
     let mut distant = Hello::new(None);
-    distant.versions = quorate_core::ClusterVersion(200).into();
+    distant.versions = quorate_node::ClusterVersion(200).into();
     wire::frame(&distant, &mut hello);
     client_end.write_all(&hello).await.unwrap();
     let served = serve(app, server_end, peer, layouts, stop_rx).await;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::node::{Blocked, Cause, ConditionKind, ConditionReport, Subject};
+use quorate_node::{Blocked, Cause, ConditionKind, ConditionReport, Subject};
 
 use super::Metrics;
 

@@ -1,10 +1,10 @@
 //! Metrics for replication and traffic between this node and its peers.
 
-use quorate_core::NodeId;
-use quorate_core::configuration::Configuration;
-use quorate_core::raft::Latency;
-use quorate_core::stats::{NodeStats, Traffic};
-use quorate_core::wire::PacketKind;
+use quorate_node::NodeId;
+use quorate_node::configuration::Configuration;
+use quorate_node::raft::Latency;
+use quorate_node::stats::{NodeStats, Traffic};
+use quorate_node::wire::PacketKind;
 
 use super::{Metrics, Samples};
 
@@ -99,7 +99,7 @@ fn seconds(us: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::stats::PacketCount;
+    use quorate_node::stats::PacketCount;
 
     use super::*;
 

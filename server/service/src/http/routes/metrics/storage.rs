@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quorate_io::runtime::{CopyUsage, Usage};
+use quorate_runtime::{CopyUsage, Usage};
 
 use super::{Metrics, Samples};
 

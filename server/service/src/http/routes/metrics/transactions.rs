@@ -1,7 +1,7 @@
 //! Metrics for the interactive transactions that this node has run as an owner.
 
-use quorate_core::shard::TransactionCounters;
-use quorate_io::runtime::Usage;
+use quorate_node::shard::TransactionCounters;
+use quorate_runtime::Usage;
 
 use super::storage::by_database;
 use super::{Metrics, Samples};

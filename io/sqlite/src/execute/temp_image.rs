@@ -1,0 +1,256 @@
+//! The *image* of a connection's temporary objects: their definitions and rows, which the client
+//! keeps between requests.
+//!
+//! An image comes from the client and is not trusted. Restoring it can only create objects in the
+//! `temp` schema and insert rows there, under the authorizer and the limits of the request.
+
+use bytes::Bytes;
+use quorate_sql::SqlErrorKind;
+use rusqlite::config::DbConfig;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, Error, ErrorCode, OptionalExtension as _, params_from_iter};
+use serde::{Deserialize, Serialize};
+
+use super::authorizer::is_reserved;
+use super::statement::StatementCache;
+use crate::errors::{ExecError, fault, refusal};
+use crate::ffi::memory;
+use crate::replicate::tables::quoted;
+use quorate_sql::lexer;
+
+/// Maximum size of an image, which travels with each of the client's requests.
+const IMAGE_BYTES_MAX: usize = 1024 * 1024;
+
+/// How definitions in `sqlite_temp_schema` begin. The object's name follows.
+#[rustfmt::skip]
+const DEFINITION_PREFIXES: [&str; 6] = [
+    "CREATE TABLE ", "CREATE VIEW ", "CREATE INDEX ", "CREATE UNIQUE INDEX ", "CREATE TRIGGER ",
+    "CREATE VIRTUAL TABLE ",
+];
+
+/// SQLite creates this table together with the first `AUTOINCREMENT` table.
+const SEQUENCES: &str = "sqlite_sequence";
+
+/// A table, view, index or trigger. An image is a list of these, in order of creation.
+#[derive(Serialize, Deserialize)]
+struct TempObject {
+    name: String,
+    definition: String,
+    /// For a table, the columns that `values` fill, starting with the rowid if it has one.
+    columns: Vec<String>,
+    /// The values of all rows, one row after the other.
+    values: Vec<StoredValue>,
+}
+
+/// A value whose text need not be UTF-8.
+#[derive(Serialize, Deserialize)]
+enum StoredValue {
+    Null,
+    Integer(i64),
+    Real(f64),
+    Text(Vec<u8>),
+    Blob(Vec<u8>),
+}
+
+impl StoredValue {
+    fn new(value: ValueRef<'_>) -> Self {
+        match value {
+            ValueRef::Null => Self::Null,
+            ValueRef::Integer(number) => Self::Integer(number),
+            ValueRef::Real(number) => Self::Real(number),
+            ValueRef::Text(bytes) => Self::Text(bytes.to_vec()),
+            ValueRef::Blob(bytes) => Self::Blob(bytes.to_vec()),
+        }
+    }
+
+    fn as_value_ref(&self) -> ValueRef<'_> {
+        match self {
+            Self::Null => ValueRef::Null,
+            Self::Integer(number) => ValueRef::Integer(*number),
+            Self::Real(number) => ValueRef::Real(*number),
+            Self::Text(bytes) => ValueRef::Text(bytes),
+            Self::Blob(bytes) => ValueRef::Blob(bytes),
+        }
+    }
+}
+
+/// The image of the temporary objects of `conn`. Empty if there are none.
+pub(crate) fn save(conn: &Connection, statements: &StatementCache) -> Result<Bytes, ExecError> {
+    let sql_error = |error: Error| statements.map_error(&error);
+    let shadow = "SELECT name FROM pragma_table_list WHERE schema = 'temp' AND type = 'shadow'";
+    let shadow = conn.query_row(shadow, [], |row| row.get::<_, String>(0)).optional();
+    if let Some(shadow) = shadow.map_err(sql_error)? {
+        let table = shadow.rsplit_once('_').map_or("", |(table, _)| table);
+        let message = format!(
+            "temporary virtual table {table} cannot outlive its transaction; no changes were made. \
+             Create and drop it between BEGIN and COMMIT"
+        );
+        return Err(refusal(SqlErrorKind::Unsupported, message));
+    }
+    let image = match read_objects(conn).map_err(sql_error)? {
+        Some(objects) if objects.iter().all(|object| object.name == SEQUENCES) => Some(Vec::new()),
+        Some(objects) => Some(quorate_codec::encode(&objects)),
+        None => None,
+    };
+    image.filter(|image| image.len() <= IMAGE_BYTES_MAX).map(Bytes::from).ok_or_else(|| {
+        let message = format!(
+            "temporary tables that outlive a transaction may hold {IMAGE_BYTES_MAX} bytes; no \
+             changes were made. Create and drop larger ones between BEGIN and COMMIT"
+        );
+        refusal(SqlErrorKind::TooLarge, message)
+    })
+}
+
+/// Returns `None` as soon as the objects are known to exceed the size limit.
+fn read_objects(conn: &Connection) -> rusqlite::Result<Option<Vec<TempObject>>> {
+    let mut list = conn.prepare(
+        "SELECT name, sql, type = 'table' AND rootpage > 0 FROM sqlite_temp_schema
+         WHERE sql NOT NULL AND name NOT GLOB 'sqlite_stat*'
+         ORDER BY name = 'sqlite_sequence', rowid",
+    )?;
+    let (mut objects, mut bytes) = (Vec::new(), 0);
+    for entry in list.query_map([], |row| <(String, String, bool)>::try_from(row))? {
+        let (name, definition, has_rows) = entry?;
+        let mut object = TempObject { name, definition, columns: Vec::new(), values: Vec::new() };
+        if has_rows {
+            object.columns = stored_columns(conn, &object.name)?;
+            let (columns, table) = (column_list(&object.columns), quoted(&object.name));
+            let mut select = conn.prepare(&format!("SELECT {columns} FROM temp.{table}"))?;
+            let mut rows = select.raw_query();
+            while let Some(row) = rows.next()? {
+                for index in 0..object.columns.len() {
+                    // rusqlite would panic if SQLite could not allocate the value.
+                    let value = memory::unlimited(|| row.get_ref(index))?;
+                    bytes += 1 + value.as_bytes().map_or(0, <[u8]>::len);
+                    if bytes > IMAGE_BYTES_MAX {
+                        return Ok(None);
+                    }
+                    object.values.push(StoredValue::new(value));
+                }
+            }
+        }
+        objects.push(object);
+    }
+    Ok(Some(objects))
+}
+
+/// A name for the rowid, if the table has an accessible one, and the columns that are not generated.
+fn stored_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+    conn.prepare(
+        "SELECT min(column1) FROM (VALUES ('rowid'), ('_rowid_'), ('oid'))
+         WHERE column1 NOT IN (SELECT lower(name) FROM pragma_table_xinfo(?1, 'temp'))
+           AND (SELECT NOT wr FROM pragma_table_list(?1) WHERE schema = 'temp')
+         HAVING count(*) > 0
+         UNION ALL SELECT name FROM pragma_table_info(?1, 'temp')",
+    )?
+    .query_map([table], |row| row.get(0))?
+    .collect()
+}
+
+fn column_list(columns: &[String]) -> String {
+    columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ")
+}
+
+/// Creates the objects of `image` in the open transaction. Leaves the authorizer enforcing.
+pub(crate) fn restore(
+    conn: &Connection,
+    statements: &StatementCache,
+    image: &[u8],
+) -> Result<(), ExecError> {
+    let objects: Vec<TempObject> = Some(image)
+        .filter(|image| image.len() <= IMAGE_BYTES_MAX)
+        .and_then(|image| quorate_codec::decode(image).ok())
+        .ok_or_else(malformed)?;
+    // The rows were checked, or deliberately not checked, when they were written.
+    let foreign_keys = conn.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY).map_err(fault)?;
+    let enforce = |on: bool| {
+        statements.authorizer.set_enforcing(false);
+        let configure = || {
+            conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on && foreign_keys)?;
+            conn.pragma_update(None, "ignore_check_constraints", !on)
+        };
+        let configured = statements.watch.suspended(|| memory::unlimited(configure));
+        statements.authorizer.set_enforcing(true);
+        configured.map_err(fault)
+    };
+    enforce(false)?;
+    statements.authorizer.reset();
+    let result = objects.iter().try_for_each(|object| restore_object(conn, statements, object));
+    enforce(true)?;
+    result.and_then(|()| check_names(conn, statements))
+}
+
+fn restore_object(
+    conn: &Connection,
+    statements: &StatementCache,
+    object: &TempObject,
+) -> Result<(), ExecError> {
+    let TempObject { name, definition, columns, values } = object;
+    let (prefix, rest) = DEFINITION_PREFIXES
+        .iter()
+        .find_map(|prefix| Some((*prefix, definition.strip_prefix(prefix)?)))
+        .ok_or_else(malformed)?;
+    if lexer::Script(definition).take(2).count() != 1 {
+        return Err(malformed());
+    }
+    let table = quoted(name);
+    let create = || {
+        if name == SEQUENCES {
+            conn.execute(&format!("DELETE FROM temp.{table}"), [])?;
+        } else {
+            conn.execute(&format!("{prefix}temp.{rest}"), [])?;
+        }
+        if columns.is_empty() {
+            return Ok(());
+        }
+        let (list, parameters) = (column_list(columns), vec!["?"; columns.len()].join(", "));
+        let sql = format!("INSERT OR ABORT INTO temp.{table}({list}) VALUES({parameters})");
+        let mut insert = conn.prepare(&sql)?;
+        values.chunks(columns.len()).try_for_each(|row| {
+            insert.execute(params_from_iter(row.iter().map(StoredValue::as_value_ref))).map(drop)
+        })
+    };
+    match create() {
+        // A trigger's table, or the last AUTOINCREMENT table, has been dropped since.
+        Err(error) if (name == SEQUENCES || prefix.contains("TRIGGER")) && is_invalid(&error) => {
+            Ok(())
+        }
+        result => result.map_err(|error| statements.map_error(&error)),
+    }
+}
+
+/// Whether SQLite rejected a statement with its generic error code.
+fn is_invalid(error: &Error) -> bool {
+    match error {
+        Error::SqliteFailure(error, _) | Error::SqlInputError { error, .. } => {
+            error.code == ErrorCode::Unknown
+        }
+        _ => false,
+    }
+}
+
+/// Fails if a temporary object would hide a table that the engine's own statements use.
+pub(crate) fn check_names(conn: &Connection, statements: &StatementCache) -> Result<(), ExecError> {
+    let query = "SELECT name FROM sqlite_temp_schema
+                 WHERE lower(name) GLOB '_quorate*' OR lower(name) GLOB 'pragma_*'";
+    let found = conn.query_row(query, [], |row| row.get::<_, String>(0)).optional();
+    let Some(name) = found.map_err(|error| statements.map_error(&error))? else { return Ok(()) };
+    let owner = if is_reserved(&name) { "Quorate" } else { "SQLite's pragma functions" };
+    Err(refusal(SqlErrorKind::Unsupported, format!("the name {name} is reserved for {owner}")))
+}
+
+fn malformed() -> ExecError {
+    refusal(SqlErrorKind::Statement, "the temporary tables sent with the request are malformed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encodings_match_the_recorded_schemas() {
+        quorate_codec::schema::Roots::default()
+            .with::<Vec<TempObject>>("image")
+            .assert_recorded("temp-image", quorate_raft::version::ClusterVersion::READABLE);
+    }
+}
