@@ -104,7 +104,7 @@ impl Cluster {
             && self.node.identity.incarnation_durable()
             && self.node.identity.known_cluster().is_some();
         let has_leader = self.node.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
-        let stays = !self.lifecycle.has_dissolved()
+        let stays = !self.lifecycle.merging.has_dissolved()
             && !self.coordinator.inputs_changed(&self.node.view())
             && !self.lifecycle.standing(&self.node.view()).is_expelled();
         self.node.schedule.may_idle =
@@ -195,7 +195,8 @@ impl Cluster {
             return;
         }
         self.watch_quorum();
-        if self.reported.info_changed(&self.node.view(), self.lifecycle.import.conflicts()) {
+        if self.reported.info_changed(&self.node.view(), self.lifecycle.merging.import.conflicts())
+        {
             self.send_infos(host);
         }
     }

@@ -18,7 +18,7 @@ use crate::control::requests::Requests;
 use crate::health::Health;
 use crate::history::LOST_WRITES_GAP;
 use crate::ids::{Index, LinkId, LogId, NodeId, PersistId};
-use crate::lifecycle::{self, Lifecycle};
+use crate::lifecycle::Lifecycle;
 use crate::peers::dialer::Dialer;
 use crate::peers::duplicate_id::DuplicateLinks;
 use crate::peers::failure_detector::FailureDetector;
@@ -215,13 +215,13 @@ impl Cluster {
             }
             Input::Command { id, command } => self.on_command(host, id, command),
             Input::SpaceChecked { is_sufficient } => {
-                self.lifecycle.import.on_disk_space_checked(now, is_sufficient)
+                self.lifecycle.merging.import.on_disk_space_checked(now, is_sufficient)
             }
             Input::Outlined { log, outline } => {
-                self.lifecycle.import.resolver.outlines.record(log, outline)
+                self.lifecycle.merging.import.resolver.outlines.record(log, outline)
             }
             Input::Compared { link, log, is_included } => {
-                self.lifecycle.import.resolver.comparisons.record(link, log, is_included)
+                self.lifecycle.merging.import.resolver.comparisons.record(link, log, is_included)
             }
         }
     }
@@ -313,7 +313,7 @@ impl Cluster {
             Packet::PeerInfo(info) => self.on_peer_info(host, link, peer, &info),
             Packet::Merge(message) => {
                 let (lifecycle, cx) = &mut self.lend(host);
-                lifecycle.import.resolver.on_message(cx, link, peer, message)
+                lifecycle.merging.import.resolver.on_message(cx, link, peer, message)
             }
             Packet::RelayedConfig(config) => self.on_relayed_config(*config),
             Packet::Raft { cluster, log, message, .. } => match &mut self.node.raft {
@@ -382,7 +382,7 @@ impl Cluster {
         let action = self.lifecycle.on_peer_info(&self.node.view(), info);
         self.carry_out(host, action);
         if !self.is_stopped() {
-            self.run(host, |_, cx| lifecycle::follow_dissolution(cx, peer));
+            self.run(host, |_, cx| crate::merging::follow_dissolution(cx, peer));
             self.send_info(host, link);
             self.node.notify(Notice::PeerInfo(link));
         }

@@ -8,7 +8,8 @@ use crate::configuration::{Ailment, Impairment, Rejection, ShardRef};
 use crate::control::coordinator::{is_membership_settled, planned_log_change};
 use crate::history::LogConflict;
 use crate::ids::{ClusterId, LinkId, LogId, NodeId};
-use crate::lifecycle::{bootstrap_blocker, ignores};
+use crate::lifecycle::bootstrap_blocker;
+use crate::merging::ignores;
 use crate::raft::{MembershipChange, Quorum, Raft};
 use crate::reported::committed_membership_index;
 use crate::time::Time;
@@ -104,7 +105,7 @@ impl Cluster {
             your_cluster: absorption.copied(),
             damaged: cx.raft.is_some_and(|raft| raft.abstains()),
             import_conflict: other
-                .and_then(|cluster| self.lifecycle.import.rejection_from(cluster).cloned()),
+                .and_then(|cluster| self.lifecycle.merging.import.rejection_from(cluster).cloned()),
             voucher: self.lifecycle.vouchers.get(link),
             ignores_you: other.zip(peer_info).is_some_and(|(other, info)| {
                 let version = info.cluster_version.min(cx.identity.cluster_version);
@@ -301,9 +302,14 @@ impl Cluster {
             refused_addresses: self.dialer.refused(cx.now),
             diverged_peers: self.diverged_peers().collect(),
             log_conflicts: self.witness.conflicts(cx),
-            splits: &self.lifecycle.splits,
-            is_merge_requested: self.lifecycle.import.resolver.requested(cx.now).is_some(),
-            may_archive_databases: self.lifecycle.import.resolver.may_archive_at_startup(cx),
+            splits: &self.lifecycle.merging.splits,
+            is_merge_requested: self.lifecycle.merging.import.resolver.requested(cx.now).is_some(),
+            may_archive_databases: self
+                .lifecycle
+                .merging
+                .import
+                .resolver
+                .may_archive_at_startup(cx),
             is_listed_online: cx.is_listed_online(),
             is_idle: self.is_idle(),
             stalled_copies: placing.arrivals.stalled().collect(),

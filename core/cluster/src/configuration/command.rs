@@ -257,12 +257,12 @@ impl ConfigCommand {
     }
 
     /// Whether the host's rules see the command.
-    pub(super) fn concerns_host(&self) -> bool {
+    pub(crate) fn concerns_host(&self) -> bool {
         self.may_grow_config() || matches!(self, Self::DropDatabase { .. })
     }
 
     /// Whether the command can grow the encoded configuration by more than a few bytes.
-    pub(super) fn may_grow_config(&self) -> bool {
+    pub(crate) fn may_grow_config(&self) -> bool {
         matches!(
             self,
             Self::CreateDatabase { .. }
@@ -290,12 +290,12 @@ pub enum Applied {
 }
 
 impl Applied {
-    pub(super) fn or(self, other: Self) -> Self {
+    pub(crate) fn or(self, other: Self) -> Self {
         if self == Self::Changed { self } else { other }
     }
 }
 
-pub(super) fn change<T: PartialEq>(field: &mut T, value: T) -> Applied {
+pub(crate) fn change<T: PartialEq>(field: &mut T, value: T) -> Applied {
     if *field == value {
         return Applied::Unchanged;
     }
@@ -303,7 +303,7 @@ pub(super) fn change<T: PartialEq>(field: &mut T, value: T) -> Applied {
     Applied::Changed
 }
 
-pub(super) fn server_mut(
+pub(crate) fn server_mut(
     config: &mut Configuration,
     node: NodeId,
 ) -> Result<&mut Server, Rejection> {

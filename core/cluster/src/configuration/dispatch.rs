@@ -1,12 +1,13 @@
 //! Applies a command to the cluster configuration by dispatching it to its transition.
 
 use super::command::{change, server_mut};
-use super::validation::Validation;
 use super::{
     Addresses, Applied, ConfigCommand, Configuration, Database, DatabaseChange, Defaults,
-    HostRules, Rejection, Server, archiving, bootstrap, check_server_name, databases, import,
-    loading, merge, namesakes, placer, servers, shard_recovery, upgrade,
+    HostRules, Rejection, Server, check_server_name, merge, namesakes, servers, upgrade,
 };
+use crate::catalog::placement::by_count as placer;
+use crate::catalog::validation::Validation;
+use crate::catalog::{archiving, bootstrap, changes, import, loading, shard_recovery};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
@@ -173,7 +174,7 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         RestartShards(logs) => Ok(bootstrap::restart(config, logs)),
         Place(steps) => Ok(placer::apply_steps(config, steps)),
         MovesEnded { logs, observed_version } => {
-            Ok(databases::end_moves(config, logs, *observed_version))
+            Ok(changes::end_moves(config, logs, *observed_version))
         }
         RecoverShards { shards, absent } => {
             let before = config.databases.clone();
@@ -210,20 +211,20 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
                 .ok_or_else(|| Rejection::UnknownDatabase { name: name.clone() }),
         },
         CreateDatabase { name, id, rules } => {
-            databases::create(config, name, *id, rules, Validation::Strict)
+            changes::create(config, name, *id, rules, Validation::Strict)
         }
         Configure { name, id, rules, drop, based_on } => {
-            databases::configure(config, name, *id, (rules, drop), *based_on)
+            changes::configure(config, name, *id, (rules, drop), *based_on)
         }
         AddShard { name, id, shard, rules } => {
-            databases::add_shard(config, name, *id, (shard, rules))
+            changes::add_shard(config, name, *id, (shard, rules))
         }
-        DropShard { name, id, shard } => databases::drop_shard(config, name, *id, shard),
+        DropShard { name, id, shard } => changes::drop_shard(config, name, *id, shard),
         SetOwner { name, id, shard, owner } => {
-            databases::set_owner(config, name, *id, (shard, owner.as_deref()))
+            changes::set_owner(config, name, *id, (shard, owner.as_deref()))
         }
-        SetCopies(updates) => databases::set_copies(config, updates),
-        SetOffline { log, node, offline } => databases::set_offline(config, *log, *node, *offline),
-        LogInitialized { log, nodes } => databases::mark_log_initialized(config, *log, nodes),
+        SetCopies(updates) => changes::set_copies(config, updates),
+        SetOffline { log, node, offline } => changes::set_offline(config, *log, *node, *offline),
+        LogInitialized { log, nodes } => changes::mark_log_initialized(config, *log, nodes),
     }
 }

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use super::command::server_mut;
 use super::{
-    Absorption, Applied, Configuration, CopyStatus, Dissolved, Rejection, Role, ServerStatus,
-    Shard, placement,
+    Absorption, Applied, Configuration, CopyStatus, Dissolved, Rejection, Role, ServerStatus, Shard,
 };
+use crate::catalog::placement::lists;
 use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
 use crate::version::ClusterVersion;
 
@@ -15,7 +15,7 @@ use crate::version::ClusterVersion;
 /// room for offers.
 const ABANDONED_MAX: usize = Configuration::ABSORBED_MAX / 2;
 
-pub(super) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<Applied, Rejection> {
+pub(crate) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<Applied, Rejection> {
     if cluster == config.cluster || config.absorbed.contains_key(&cluster) {
         return Ok(Applied::Unchanged);
     }
@@ -28,7 +28,7 @@ pub(super) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<A
     Ok(Applied::Changed)
 }
 
-pub(super) fn withdraw(config: &mut Configuration, cluster: ClusterId) -> Applied {
+pub(crate) fn withdraw(config: &mut Configuration, cluster: ClusterId) -> Applied {
     // An offer with a reservation is released only by the source cluster or an operator.
     if config.absorbed.get(&cluster) != Some(&Absorption::Offered)
         || config.reservations.contains_key(&cluster)
@@ -52,7 +52,7 @@ fn prune_absorbed(config: &mut Configuration, newest: ClusterId) {
     config.absorbed.remove(&victim);
 }
 
-pub(super) fn mark_absorbed(
+pub(crate) fn mark_absorbed(
     config: &mut Configuration,
     cluster: ClusterId,
 ) -> Result<Applied, Rejection> {
@@ -66,7 +66,7 @@ pub(super) fn mark_absorbed(
     Ok(Applied::Changed)
 }
 
-pub(super) fn dissolve(
+pub(crate) fn dissolve(
     config: &mut Configuration,
     into: ClusterId,
     addresses: &[SocketAddr],
@@ -79,7 +79,7 @@ pub(super) fn dissolve(
 
 /// Dissolves this cluster, unless it has an open offer or reservation, or has already absorbed
 /// `into`. An abandoned `into` is allowed: that cluster may have returned with its databases.
-pub(super) fn mark_dissolved(
+pub(crate) fn mark_dissolved(
     config: &mut Configuration,
     into: ClusterId,
     addresses: &[SocketAddr],
@@ -99,7 +99,7 @@ pub(super) fn mark_dissolved(
     Ok(Applied::Changed)
 }
 
-pub(super) fn recover(
+pub(crate) fn recover(
     config: &mut Configuration,
     cluster: ClusterId,
     survivors: &BTreeSet<NodeId>,
@@ -118,7 +118,7 @@ pub(super) fn recover(
         server_mut(config, first)?.role = Role::Master;
     }
     config.owner_slots.retain(|node| survivors.contains(node));
-    placement::reconcile(config);
+    lists::reconcile(config);
     resume_last_copies(config);
     // Keep only the records with a reservation, because their sources may have dissolved already.
     // Record the old cluster as abandoned, so that its servers stop or follow. The same goes for those
@@ -137,7 +137,7 @@ pub(super) fn recover(
 /// them offline only while another copy served the shard. Without that one, nothing would serve its reads.
 fn resume_last_copies(config: &mut Configuration) {
     let revised = config.version.next();
-    placement::change_shards(config, |shard| {
+    lists::change_shards(config, |shard| {
         let is_offline = |status: &CopyStatus| *status == CopyStatus::Offline;
         (!shard.copies.is_empty() && shard.copies.values().all(is_offline)).then(|| {
             let copies = shard.copies.keys().map(|node| (*node, CopyStatus::NotAvailable));
@@ -151,8 +151,8 @@ pub fn take_over(config: &mut Configuration, log: LogId, holders: &BTreeSet<Node
     let Some(old) = config.shard_of(log) else { return };
     let ((name, shard_name), mut database) = (old.names(), old.database.clone());
     let mut shard = old.shard.clone();
-    holders.iter().for_each(|node| placement::insert(&mut shard.placements, *node));
+    holders.iter().for_each(|node| lists::insert(&mut shard.placements, *node));
     database.shards.insert(shard_name, shard.into());
-    let database = placement::reconcile_database(config, database);
+    let database = lists::reconcile_database(config, database);
     config.databases.insert(&name, database);
 }

@@ -1,64 +1,49 @@
 //! The cluster configuration, the commands that change it, and the planning of Raft membership
 //! changes that follow from it.
 //!
-//! The files form layers, and each imports only from its own layer or an earlier one: types,
-//! validation, transitions, dispatch.
+//! The files here concern the cluster and its servers. Databases and their placement are part of the
+//! same [`Configuration`]. The module `catalog` defines them, and its types are re-exported here.
 
-mod archiving;
-mod bootstrap;
 mod cluster;
 mod command;
-mod database;
-mod database_map;
-mod databases;
 mod dispatch;
 mod host;
 mod host_value;
-mod import;
-mod loading;
-mod merge;
+mod membership;
+pub(crate) mod merge;
 mod namesakes;
-mod ownership;
-mod placement;
-mod placer;
-mod plan;
 mod problems;
-mod rejection;
-mod reservation;
-mod rotation;
-mod rules;
+pub(crate) mod rejection;
+pub(crate) mod rotation;
 mod server;
-mod servers;
-mod shard_recovery;
+pub(crate) mod servers;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod upgrade;
-mod validation;
-mod votes;
 
-pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved, Predecessor};
-pub use command::{Applied, ConfigCommand, CopyUpdate, OperatorChange, RemoveReason};
-pub use database::{
+pub use crate::catalog::database::{
     CopyStatus, Database, IGNORED_SHARD_NAMES, ImportOrigin, MAIN, PlacementEntry, PlacementRule,
     QuorumRule, RecoveredContent, Settings, Shard, ShardBootstrap, WILDCARD,
 };
-pub use database_map::{DatabaseChange, DatabaseMap};
+pub use crate::catalog::database_map::{DatabaseChange, DatabaseMap};
+pub use crate::catalog::loading::Loads;
+pub use crate::catalog::placement::by_count::PlacementStep;
+pub(crate) use crate::catalog::placement::by_count::{Prospects, plan_placement};
+pub(crate) use crate::catalog::reservation::ImportAttempt;
+pub use crate::catalog::reservation::{ImportReservation, ImportedDatabase};
+pub use crate::catalog::rules::{DatabaseRules, ShardRules};
+pub use crate::catalog::shard_recovery::ShardRecovery;
+pub use crate::catalog::shard_ref::ShardRef;
+pub use crate::catalog::votes::Resilience;
+pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved, Predecessor};
+pub use command::{Applied, ConfigCommand, CopyUpdate, OperatorChange, RemoveReason};
 pub use dispatch::apply;
 pub use host::HostRules;
 pub use host_value::HostValue;
-pub use loading::Loads;
+pub(crate) use membership::{PeerHealth, announce_first, plan, plan_shard};
 pub use merge::take_over;
 pub use namesakes::Namesake;
-pub use ownership::ShardRef;
-pub use placer::PlacementStep;
-pub(crate) use placer::{Prospects, plan_placement};
-pub(crate) use plan::{PeerHealth, announce_first, plan, plan_shard};
 pub use problems::problems;
-use rejection::check_zone_name;
+pub(crate) use rejection::check_zone_name;
 pub use rejection::{Rejection, check_server_name};
-pub(crate) use reservation::ImportAttempt;
-pub use reservation::{ImportReservation, ImportedDatabase};
-pub use rules::{DatabaseRules, ShardRules};
 pub use server::{Addresses, Ailment, Impairment, Registration, Role, Server, ServerStatus};
-pub use shard_recovery::ShardRecovery;
-pub use votes::Resilience;

@@ -36,13 +36,13 @@ impl Configuration {
     }
 
     /// Makes `name` available to any node, because an operator has taken it from its server.
-    pub(super) fn release_name(&mut self, name: &str) {
+    pub(crate) fn release_name(&mut self, name: &str) {
         self.namesakes.retain(|_, it| it.name != name);
     }
 }
 
 /// Records that `node` has run beside the server `holder`, under the same name.
-pub(super) fn record(config: &mut Configuration, node: NodeId, holder: NodeId) -> Applied {
+pub(crate) fn record(config: &mut Configuration, node: NodeId, holder: NodeId) -> Applied {
     let Some(server) = config.servers.get(&holder) else { return Applied::Unchanged };
     if config.servers.contains_key(&node) || config.check_namesake(node, &server.name).is_err() {
         return Applied::Unchanged;

@@ -1,8 +1,8 @@
 //! Lists every reason why a command would be rejected.
 
-use super::databases::{build_database, changed_database, new_database};
-use super::validation::Validation;
 use super::{ConfigCommand, Configuration, HostRules, Rejection, apply};
+use crate::catalog::changes::{build_database, changed_database, new_database};
+use crate::catalog::validation::Validation;
 
 /// Every reason why `command` would be rejected. Unlike applying it, this checks all shards in a
 /// database's rules instead of stopping at the first invalid one.

@@ -367,7 +367,7 @@ fn masters_by_zone(zones: &BTreeMap<String, usize>) -> String {
 
 impl Rejection {
     /// The maximum number of names listed in one rejection.
-    pub(super) const NAMES_MAX: usize = 16;
+    pub(crate) const NAMES_MAX: usize = 16;
 }
 
 /// Validates a server name.

@@ -7,7 +7,7 @@
 //! continues within its share.
 
 /// The preference order of `count` slots for log `number`: a permutation of `0..count`.
-pub(super) fn order(number: u64, count: usize) -> Vec<usize> {
+pub(crate) fn order(number: u64, count: usize) -> Vec<usize> {
     let mut unused: Vec<usize> = (0..count).collect();
     let mut order = Vec::with_capacity(count);
     let mut rank = number;

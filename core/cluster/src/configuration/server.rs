@@ -97,7 +97,7 @@ impl Addresses {
     }
 
     /// The addresses with the longest encoding.
-    pub(super) fn longest() -> Self {
+    pub(crate) fn longest() -> Self {
         let node = SocketAddr::from(([u16::MAX; 8], u16::MAX));
         let certificate_name = Some("x".repeat(Self::NAME_BYTES_MAX));
         Self { node, client: Some(node), http: Some(node), certificate_name }
@@ -140,11 +140,11 @@ pub struct Server {
 
 impl Server {
     /// The most entries in [`Self::replaces`].
-    pub(super) const PREDECESSORS_MAX: usize = 16;
+    pub(crate) const PREDECESSORS_MAX: usize = 16;
 
     /// An online, static master that has `joined` in this version, and of which nothing else is
     /// known.
-    pub(super) fn new(name: &str, addresses: Addresses, joined: ConfigVersion) -> Self {
+    pub(crate) fn new(name: &str, addresses: Addresses, joined: ConfigVersion) -> Self {
         Self {
             name: name.to_owned(),
             role: Role::Master,

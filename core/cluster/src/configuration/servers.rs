@@ -6,13 +6,14 @@ use super::command::{change, server_mut};
 use super::merge::mark_absorbed;
 use super::{
     Addresses, Applied, ConfigCommand, Configuration, OperatorChange, Rejection, RemoveReason,
-    Role, Server, ServerStatus, ShardRef, check_server_name, check_zone_name, import, placement,
-    validation,
+    Role, Server, ServerStatus, ShardRef, check_server_name, check_zone_name,
 };
+use crate::catalog::placement::lists;
+use crate::catalog::{import, validation};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, NodeId};
 
 /// Adds a server, or updates the name, addresses and status of an existing one.
-pub(super) fn join(
+pub(crate) fn join(
     config: &mut Configuration,
     node: NodeId,
     name: &str,
@@ -65,7 +66,7 @@ pub(super) fn join(
         let returned = change(&mut known.status, ServerStatus::Online);
         let returned = returned.or(record_incarnation(known, incarnation));
         if renamed == Applied::Changed {
-            placement::rename(config, &before, name);
+            lists::rename(config, &before, name);
             config.release_name(&before);
         }
         return Ok(absorbed.or(renamed).or(moved).or(returned));
@@ -83,7 +84,7 @@ pub(super) fn join(
     (server.role, server.registration, server.incarnation) = (role, registration, incarnation);
     server.replaces = predecessors.take(Server::PREDECESSORS_MAX).collect();
     config.servers.insert(node, server);
-    placement::add_server(config, node, replaces);
+    lists::add_server(config, node, replaces);
     if let Some((other, Some(old_id))) = from {
         import::complete_import(config, other, old_id, node)?;
     }
@@ -92,7 +93,7 @@ pub(super) fn join(
 
 /// Records a server's status and addresses. The copies of a server that goes away become
 /// unavailable.
-pub(super) fn set_status(
+pub(crate) fn set_status(
     config: &mut Configuration,
     node: NodeId,
     (status, addresses): (ServerStatus, Option<Addresses>),
@@ -104,7 +105,7 @@ pub(super) fn set_status(
     let changed = change(&mut server.status, status);
     let moved = change(&mut server.addresses, to);
     if changed == Applied::Changed && status == ServerStatus::Away {
-        placement::mark_copies_unavailable(config, node);
+        lists::mark_copies_unavailable(config, node);
     }
     Ok(changed.or(moved).or(started))
 }
@@ -120,7 +121,7 @@ fn newer(known: Option<Incarnation>, reported: Option<Incarnation>) -> Option<In
 }
 
 /// Applies an operator's change, after checking that the server still has the given name.
-pub(super) fn apply_operator_change(
+pub(crate) fn apply_operator_change(
     config: &mut Configuration,
     node: NodeId,
     name: Option<&str>,
@@ -166,7 +167,7 @@ fn begin_drain(config: &mut Configuration, node: NodeId) -> Result<Applied, Reje
 }
 
 /// Sets a server's zone, unless a shard that commits in its old zone would lose its last master.
-pub(super) fn set_zone(
+pub(crate) fn set_zone(
     config: &mut Configuration,
     node: NodeId,
     zone: Option<&str>,
@@ -181,7 +182,7 @@ pub(super) fn set_zone(
 }
 
 /// Sets a server's role. A promotion also overrides replica roles in the databases' settings.
-pub(super) fn set_role(
+pub(crate) fn set_role(
     config: &mut Configuration,
     node: NodeId,
     role: Role,
@@ -210,7 +211,7 @@ pub(super) fn set_role(
     Ok(changed.or(promoted))
 }
 
-pub(super) fn set_tie_breakers(
+pub(crate) fn set_tie_breakers(
     config: &mut Configuration,
     names: &[String],
 ) -> Result<Applied, Rejection> {
@@ -331,7 +332,7 @@ fn last_copy(shard: ShardRef<'_>, node: NodeId) -> Rejection {
 }
 
 /// Removes a server from the cluster.
-pub(super) fn remove(
+pub(crate) fn remove(
     config: &mut Configuration,
     node: NodeId,
     reason: RemoveReason,
@@ -356,7 +357,7 @@ pub(super) fn remove(
     for server in config.servers.values_mut() {
         server.replaces.retain(|old| *old != node);
     }
-    placement::reconcile(config);
+    lists::reconcile(config);
     Ok(Applied::Changed)
 }
 
@@ -370,7 +371,7 @@ fn remove_entry(config: &mut Configuration, node: NodeId) -> Option<Server> {
     Some(server)
 }
 
-pub(super) fn forget_oldest<T>(
+pub(crate) fn forget_oldest<T>(
     map: &mut BTreeMap<NodeId, T>,
     max: usize,
     key: impl Fn(&T) -> ConfigVersion,

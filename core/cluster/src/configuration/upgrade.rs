@@ -33,7 +33,7 @@ impl Configuration {
         if needed > self.cluster_version { Err(Rejection::NotFinalized { needed }) } else { Ok(()) }
     }
 
-    pub(super) fn check_release(&self, release: Release) -> Result<(), Rejection> {
+    pub(crate) fn check_release(&self, release: Release) -> Result<(), Rejection> {
         match release.versions.contains(self.cluster_version) {
             true => Ok(()),
             false => Err(Rejection::ReleaseUnsupported { release, version: self.cluster_version }),
@@ -42,7 +42,7 @@ impl Configuration {
 }
 
 /// Raises the cluster version to `version`, if every server is known to support it.
-pub(super) fn finalize(
+pub(crate) fn finalize(
     config: &mut Configuration,
     version: ClusterVersion,
 ) -> Result<Applied, Rejection> {

@@ -38,9 +38,9 @@ impl Cluster {
             Command::Merge { into } => {
                 let no_quorum = self.no_quorum();
                 let (lifecycle, cx) = &self.lend(host);
-                lifecycle.import.resolver.accept_merge(cx, into, no_quorum)?;
+                lifecycle.merging.import.resolver.accept_merge(cx, into, no_quorum)?;
                 let (lifecycle, cx) = &mut self.lend(host);
-                let action = lifecycle.import.resolver.request_merge(cx, into)?;
+                let action = lifecycle.merging.import.resolver.request_merge(cx, into)?;
                 self.carry_out(host, [action]);
                 let version = self.node.view().config_version();
                 self.node.context().reply(id, Ok(version));
@@ -221,7 +221,13 @@ impl Cluster {
             CoordinatorRequest::ReserveImport { cluster, reservation }
             | CoordinatorRequest::Yield { cluster, reservation } => {
                 let (lifecycle, cx) = &self.lend(host);
-                lifecycle.import.check_reservation(cx, from, cluster, &reservation, gives_way)?;
+                lifecycle.merging.import.check_reservation(
+                    cx,
+                    from,
+                    cluster,
+                    &reservation,
+                    gives_way,
+                )?;
                 ConfigCommand::Reserve { cluster, reservation }
             }
             CoordinatorRequest::CancelImport { cluster, .. }
@@ -236,7 +242,7 @@ impl Cluster {
             }
             CoordinatorRequest::Dissolve { into, addresses } => {
                 let (lifecycle, cx) = &mut self.lend(host);
-                lifecycle.merge.check_dissolve_request(cx, into)?;
+                lifecycle.merging.absorption.check_dissolve_request(cx, into)?;
                 ConfigCommand::Dissolve { into, addresses }
             }
         };
@@ -262,7 +268,7 @@ impl Cluster {
         let (cx, encoded) = (&self.node.view(), encode_command(command));
         let is_shutting_down = |node| self.requests.is_shutting_down(cx, node);
         reject_below_expected(cx, command)
-            .or_else(|| reject_during_merge(command, self.lifecycle.import.is_giving_way()))
+            .or_else(|| reject_during_merge(command, self.lifecycle.merging.import.is_giving_way()))
             .or_else(|| reject_after_rollback(cx, command))
             .or_else(|| reject_name_in_use(cx, command))
             .or_else(|| reject_last_copy(cx, command))
@@ -341,7 +347,7 @@ impl Cluster {
             requests.release_leavers(&mut local.context());
         }
         let (lifecycle, cx) = &mut self.lend(host);
-        lifecycle.coordinate(cx);
+        lifecycle.merging.coordinate(cx);
         if let Some(successor) =
             self.coordinator.choose_successor(&self.node.view(), &self.health, &self.requests)
             && let Some(raft) = &mut self.node.raft

@@ -79,8 +79,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::placing::PlacementScheduler;
 use super::requests::Requests;
+use crate::catalog::placement::scheduler::PlacementScheduler;
 use crate::configuration::{
     AutoRemove, ConfigCommand, PeerHealth, Registration, RemoveReason, Server, ServerStatus,
     ShardRef, announce_first, plan, plan_shard,

@@ -1,11 +1,9 @@
 //! The control plane: the configuration log, its coordinator and operator commands.
 
 mod apply;
-mod arrivals;
 mod commands;
 pub(crate) mod config_log;
 mod config_relay;
 pub(crate) mod coordinator;
-mod placing;
 mod request_checks;
 pub(crate) mod requests;

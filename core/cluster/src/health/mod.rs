@@ -28,8 +28,8 @@
 //!    after each relapse. A graceful restart lifts it too.
 //! 6. **Effects.** Each node combines verdicts and scores into a [`Fitness`] per server. An
 //!    impaired server hands over the coordinator's role (`choose_successor` in
-//!    `control/coordinator.rs`) and its shards (`configuration/ownership.rs`, and
-//!    `shards/policy.rs` in `quorate-node`), gets no new copies (`control/placing.rs`), and is
+//!    `control/coordinator.rs`) and its shards (`catalog/shard_ref.rs`, and
+//!    `shards/policy.rs` in `quorate-node`), gets no new copies (`catalog/placement`), and is
 //!    avoided by clients ([`Health::should_be_avoided`]). `quorate-node` also routes requests
 //!    around it (`node/shards/sql_router/`) and names it in its status (`node/status/`).
 //!

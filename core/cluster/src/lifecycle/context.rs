@@ -47,7 +47,7 @@ impl DerefMut for LifecycleContext<'_> {
 /// A request that awaits its response. The lifecycle tracks its requests itself, because
 /// [`Requests`] reaches only the coordinator of a cluster that this node belongs to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct InFlight {
+pub(crate) struct InFlight {
     pub id: u64,
     pub link: LinkId,
     /// When the request may be repeated.
@@ -55,22 +55,22 @@ pub(super) struct InFlight {
 }
 
 impl LifecycleContext<'_> {
-    pub(super) fn id(&self) -> NodeId {
+    pub(crate) fn id(&self) -> NodeId {
         self.identity.node
     }
 
-    pub(super) fn is_shutting_down(&self, node: NodeId) -> bool {
+    pub(crate) fn is_shutting_down(&self, node: NodeId) -> bool {
         self.requests.is_shutting_down(&self.view(), node)
     }
 
     /// The connected peers that report to be in `cluster`, in order of id.
-    pub(super) fn peers_in(&self, cluster: ClusterId) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn peers_in(&self, cluster: ClusterId) -> impl Iterator<Item = NodeId> {
         let peers = self.links.peers().into_iter();
         peers.filter(move |(_, (_, info))| info.cluster == Some(cluster)).map(|(node, _)| node)
     }
 
     /// The usable link to `node`. Without one, dials `addr` unless it is backing off.
-    pub(super) fn link_or_dial(&mut self, (node, addr): (NodeId, SocketAddr)) -> Option<LinkId> {
+    pub(crate) fn link_or_dial(&mut self, (node, addr): (NodeId, SocketAddr)) -> Option<LinkId> {
         let link = self.links.usable(node);
         if link.is_none() {
             let cx = &mut self.node.context();
@@ -80,7 +80,7 @@ impl LifecycleContext<'_> {
     }
 
     /// Sends a request to a coordinator. `id` must come from [`Requests::next_id`].
-    pub(super) fn send(&mut self, link: LinkId, id: u64, request: CoordinatorRequest) -> InFlight {
+    pub(crate) fn send(&mut self, link: LinkId, id: u64, request: CoordinatorRequest) -> InFlight {
         self.send_packet(link, &Packet::Request { id, request });
         let deadline = self.now + self.options.timings.retry * RESPONSE_TIMEOUT_RETRIES;
         InFlight { id, link, deadline }

@@ -8,7 +8,7 @@ use crate::wire;
 use crate::wire::{PACKET_BYTES_MAX, Packet};
 
 /// A configuration with `count` servers that have long names.
-pub(super) fn servers(count: u128) -> Configuration {
+pub(crate) fn servers(count: u128) -> Configuration {
     let mut config = cluster(&["a"]);
     // Real ids are random, so nearly all have the longest encoding.
     for number in 2..=count {

@@ -8,7 +8,7 @@ use super::*;
 
 /// A command with numeric references, resolved to databases and logs when it is applied.
 #[derive(Clone, Debug)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Plain(ConfigCommand),
     Create(u8, DatabaseId, DatabaseRules),
     Configure(u8, DatabaseRules, Option<u8>),
@@ -57,7 +57,7 @@ fn shard_name() -> impl Strategy<Value = String> {
     prop_oneof![Just("s1".to_owned()), Just("s2".to_owned()), Just(MAIN.to_owned())]
 }
 
-pub(super) fn any_action() -> impl Strategy<Value = Action> {
+pub(crate) fn any_action() -> impl Strategy<Value = Action> {
     let number = 1_u128..8;
     let server_change = prop_oneof![
         4 => (number.clone(), 1_u8..8).prop_map(|(n, name)| join(n, &format!("n{name}"))),
@@ -104,7 +104,7 @@ pub(super) fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-pub(super) fn command(config: &Configuration, action: Action) -> ConfigCommand {
+pub(crate) fn command(config: &Configuration, action: Action) -> ConfigCommand {
     let name = |db: u8| format!("db{db}");
     let id = |db: u8| config.databases.get(&name(db)).map_or(DatabaseId(0), |config| config.id);
     let shard = |number: u8| if number == 0 { MAIN.to_owned() } else { format!("s{number}") };

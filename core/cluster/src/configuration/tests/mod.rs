@@ -1,68 +1,61 @@
 //! Tests of configuration commands and membership planning, and their shared helpers.
 
-mod bootstrap;
-mod bounds;
-mod configure;
-mod copies;
-mod databases;
+pub(crate) mod bounds;
 mod host;
-mod import;
-mod invariants;
-mod ownership;
-mod placer;
-mod plan;
+pub(crate) mod invariants;
+mod membership;
 mod recorded;
-mod shard_plan;
-mod sharded;
 mod transitions;
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+pub(crate) use std::collections::BTreeSet;
+pub(crate) use std::net::SocketAddr;
 
-use super::placer::StepKind;
-use super::*;
-use crate::configuration::CopyUpdate;
-use crate::fixture::Secret;
-use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
+pub(crate) use super::*;
+pub(crate) use crate::configuration::CopyUpdate;
+pub(crate) use crate::fixture::Secret;
+pub(crate) use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 
-fn apply(state: &mut Option<Configuration>, command: &ConfigCommand) -> Result<Applied, Rejection> {
+pub(crate) fn apply(
+    state: &mut Option<Configuration>,
+    command: &ConfigCommand,
+) -> Result<Applied, Rejection> {
     super::apply(state, command, &Secret)
 }
 
-fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
+pub(crate) fn problems(config: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
     super::problems(config, command, &Secret)
 }
 
 /// The servers of every shard's copies, by its log.
-fn copies_by_log(config: &Configuration) -> Vec<(LogId, Vec<NodeId>)> {
+pub(crate) fn copies_by_log(config: &Configuration) -> Vec<(LogId, Vec<NodeId>)> {
     config.shards().map(|it| (it.shard.log, it.shard.copies.keys().copied().collect())).collect()
 }
 
-fn node(number: u128) -> NodeId {
+pub(crate) fn node(number: u128) -> NodeId {
     NodeId(number)
 }
 
-fn nodes(numbers: &[u128]) -> BTreeSet<NodeId> {
+pub(crate) fn nodes(numbers: &[u128]) -> BTreeSet<NodeId> {
     numbers.iter().map(|n| NodeId(*n)).collect()
 }
 
-fn addresses(number: u16) -> Addresses {
+pub(crate) fn addresses(number: u16) -> Addresses {
     let node = SocketAddr::from(([127, 0, 0, 1], 2434 + number));
     Addresses::of_node(node)
 }
 
-fn join(number: u128, name: &str) -> ConfigCommand {
+pub(crate) fn join(number: u128, name: &str) -> ConfigCommand {
     join_as(node(number), name, addresses(u16::try_from(number).unwrap()))
 }
 
-fn join_as(node: NodeId, name: &str, addresses: Addresses) -> ConfigCommand {
+pub(crate) fn join_as(node: NodeId, name: &str, addresses: Addresses) -> ConfigCommand {
     let (name, incarnation, dissolved_from, importer_id) =
         (name.to_owned(), None, Vec::new(), None);
     ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
 }
 
 /// A cluster of servers 1 to `count`, named `n1` and so on.
-fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
+pub(crate) fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
     let mut config = None;
     let bootstrap = ConfigCommand::Bootstrap {
         secret: crate::ids::ClusterSecret::default(),
@@ -83,14 +76,14 @@ fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
 }
 
 /// The configuration after applying `command`.
-pub(super) fn after(config: &Configuration, command: &ConfigCommand) -> Configuration {
+pub(crate) fn after(config: &Configuration, command: &ConfigCommand) -> Configuration {
     let mut config = Some(config.clone());
     apply(&mut config, command).unwrap();
     config.unwrap()
 }
 
 /// The configuration after applying `command`, which may be rejected.
-fn after_or_same(config: &Configuration, command: &ConfigCommand) -> Configuration {
+pub(crate) fn after_or_same(config: &Configuration, command: &ConfigCommand) -> Configuration {
     let mut state = Some(config.clone());
     let _ = apply(&mut state, command);
     state.unwrap()
@@ -98,14 +91,14 @@ fn after_or_same(config: &Configuration, command: &ConfigCommand) -> Configurati
 
 /// Asserts that `command` is accepted and changes nothing.
 #[track_caller]
-fn assert_unchanged(config: &Configuration, command: &ConfigCommand) {
+pub(crate) fn assert_unchanged(config: &Configuration, command: &ConfigCommand) {
     let mut state = Some(config.clone());
     assert_eq!(apply(&mut state, command), Ok(Applied::Unchanged));
     assert_eq!(state.as_ref(), Some(config));
 }
 
 /// The rejection of `command`. Asserts that the configuration is unchanged.
-fn refused(config: &Configuration, command: &ConfigCommand) -> Rejection {
+pub(crate) fn refused(config: &Configuration, command: &ConfigCommand) -> Rejection {
     let mut changed = Some(config.clone());
     let reason = apply(&mut changed, command).unwrap_err();
     assert_eq!(changed.as_ref(), Some(config), "a refused command changes nothing");
@@ -113,11 +106,11 @@ fn refused(config: &Configuration, command: &ConfigCommand) -> Rejection {
 }
 
 /// A dynamic cluster of servers with these names, numbered from 1.
-pub(super) fn cluster(names: &[&str]) -> Configuration {
+pub(crate) fn cluster(names: &[&str]) -> Configuration {
     cluster_of(names, Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() })
 }
 
-fn cluster_of(names: &[&str], defaults: Defaults) -> Configuration {
+pub(crate) fn cluster_of(names: &[&str], defaults: Defaults) -> Configuration {
     let founder = bootstrapped(1, defaults);
     let mut config = after(&founder, &join(1, names[0]));
     for (name, number) in names[1..].iter().zip(2..) {
@@ -126,54 +119,54 @@ fn cluster_of(names: &[&str], defaults: Defaults) -> Configuration {
     config
 }
 
-fn away(number: u128) -> ConfigCommand {
+pub(crate) fn away(number: u128) -> ConfigCommand {
     status(number, ServerStatus::Away)
 }
 
-fn online(number: u128) -> ConfigCommand {
+pub(crate) fn online(number: u128) -> ConfigCommand {
     status(number, ServerStatus::Online)
 }
 
-fn status(number: u128, status: ServerStatus) -> ConfigCommand {
+pub(crate) fn status(number: u128, status: ServerStatus) -> ConfigCommand {
     ConfigCommand::SetStatus { node: node(number), status, addresses: None, incarnation: None }
 }
 
-fn remove(number: u128, reason: RemoveReason) -> ConfigCommand {
+pub(crate) fn remove(number: u128, reason: RemoveReason) -> ConfigCommand {
     ConfigCommand::Remove { node: node(number), reason }
 }
 
-fn role(number: u128, role: Role) -> ConfigCommand {
+pub(crate) fn role(number: u128, role: Role) -> ConfigCommand {
     ConfigCommand::Operator { node: node(number), name: None, change: OperatorChange::Role(role) }
 }
 
 /// The id of the database that tests create.
-const DEMO: DatabaseId = DatabaseId(1 << 100);
+pub(crate) const DEMO: DatabaseId = DatabaseId(1 << 100);
 
-fn create(rules: &DatabaseRules) -> ConfigCommand {
+pub(crate) fn create(rules: &DatabaseRules) -> ConfigCommand {
     ConfigCommand::CreateDatabase { name: "demo".into(), id: DEMO, rules: Box::new(rules.clone()) }
 }
 
-fn configure(rules: &DatabaseRules) -> ConfigCommand {
+pub(crate) fn configure(rules: &DatabaseRules) -> ConfigCommand {
     let (rules, drop) = (Box::new(rules.clone()), BTreeSet::new());
     ConfigCommand::Configure { name: "demo".into(), id: DEMO, rules, drop, based_on: None }
 }
 
-fn set_owner(shard: &str, owner: Option<&str>) -> ConfigCommand {
+pub(crate) fn set_owner(shard: &str, owner: Option<&str>) -> ConfigCommand {
     let owner = owner.map(str::to_owned);
     ConfigCommand::SetOwner { name: "demo".into(), id: DEMO, shard: shard.into(), owner }
 }
 
-fn add_shard(shard: &str, rules: &ShardRules) -> ConfigCommand {
+pub(crate) fn add_shard(shard: &str, rules: &ShardRules) -> ConfigCommand {
     let rules = Box::new(rules.clone());
     ConfigCommand::AddShard { name: "demo".into(), id: DEMO, shard: shard.into(), rules }
 }
 
-fn drop_shard(shard: &str) -> ConfigCommand {
+pub(crate) fn drop_shard(shard: &str) -> ConfigCommand {
     ConfigCommand::DropShard { name: "demo".into(), id: DEMO, shard: shard.into() }
 }
 
 /// Parses a space-separated server list in which `+` stands for `<NEW_NODE>`.
-fn places(text: &str) -> Vec<PlacementRule> {
+pub(crate) fn places(text: &str) -> Vec<PlacementRule> {
     let place = |name: &str| match name {
         "+" => PlacementRule::NewNode,
         name => PlacementRule::Server(name.to_owned()),
@@ -181,22 +174,27 @@ fn places(text: &str) -> Vec<PlacementRule> {
     text.split_whitespace().map(place).collect()
 }
 
-fn on(text: &str) -> ShardRules {
+pub(crate) fn on(text: &str) -> ShardRules {
     ShardRules { placements: Some(places(text)), ..ShardRules::default() }
 }
 
 /// Rules for these shards, each given as a name and a server list.
-fn rules(shards: &[(&str, &str)]) -> DatabaseRules {
+pub(crate) fn rules(shards: &[(&str, &str)]) -> DatabaseRules {
     let shards = shards.iter().map(|(name, servers)| ((*name).to_owned(), on(servers))).collect();
     DatabaseRules { shards, ..DatabaseRules::default() }
 }
 
-fn shard<'a>(config: &'a Configuration, name: &str) -> ShardRef<'a> {
+pub(crate) fn shard<'a>(config: &'a Configuration, name: &str) -> ShardRef<'a> {
     config.shard("demo", name).unwrap()
 }
 
 /// A copy status request based on the current configuration version.
-fn set_copy(config: &Configuration, name: &str, number: u128, status: CopyStatus) -> ConfigCommand {
+pub(crate) fn set_copy(
+    config: &Configuration,
+    name: &str,
+    number: u128,
+    status: CopyStatus,
+) -> ConfigCommand {
     let log = shard(config, name).shard.log;
     ConfigCommand::SetCopies(vec![CopyUpdate {
         log,
@@ -207,19 +205,23 @@ fn set_copy(config: &Configuration, name: &str, number: u128, status: CopyStatus
 }
 
 /// The configuration after bringing every eligible copy of the shard online.
-fn caught_up(config: &Configuration, name: &str) -> Configuration {
+pub(crate) fn caught_up(config: &Configuration, name: &str) -> Configuration {
     shard(config, name).shard.copies.keys().fold(config.clone(), |config, id| {
         after_or_same(&config, &set_copy(&config, name, id.0, CopyStatus::Online))
     })
 }
 
-fn log_initialized(config: &Configuration, name: &str, numbers: &[u128]) -> ConfigCommand {
+pub(crate) fn log_initialized(
+    config: &Configuration,
+    name: &str,
+    numbers: &[u128],
+) -> ConfigCommand {
     ConfigCommand::LogInitialized { log: shard(config, name).shard.log, nodes: nodes(numbers) }
 }
 
 /// Formats a shard's placement. `+` is the `<NEW_NODE>` marker, and a name without a server is in
 /// brackets.
-fn placed(config: &Configuration, name: &str) -> String {
+pub(crate) fn placed(config: &Configuration, name: &str) -> String {
     let shard = shard(config, name);
     let word = |place: &PlacementEntry| match place {
         PlacementEntry::NewNode => "+".to_owned(),
@@ -230,12 +232,12 @@ fn placed(config: &Configuration, name: &str) -> String {
     shard.shard.placements.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
-fn logs(config: &Configuration) -> Vec<LogId> {
+pub(crate) fn logs(config: &Configuration) -> Vec<LogId> {
     config.shards().map(|shard| shard.shard.log).collect()
 }
 
 /// Recovers the newest shard from its copy on `node`.
-fn recover_last_shard(
+pub(crate) fn recover_last_shard(
     config: &Configuration,
     node: NodeId,
     absent: BTreeSet<NodeId>,

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::import::ensure_placement;
-use super::{Applied, ConfigCommand, Configuration, ImportedDatabase, ShardRef};
+use crate::catalog::import::ensure_placement;
+use crate::configuration::{Applied, ConfigCommand, Configuration, ImportedDatabase, ShardRef};
 use crate::ids::{ClusterId, DatabaseId, NodeId};
 
 impl Configuration {
@@ -50,7 +50,7 @@ impl Configuration {
 }
 
 /// Forgets that `cluster` has ended, unless its importer is still expected.
-pub(super) fn readmit(config: &mut Configuration, cluster: ClusterId) -> Applied {
+pub(crate) fn readmit(config: &mut Configuration, cluster: ClusterId) -> Applied {
     if !config.has_ended(cluster) || config.reservations.contains_key(&cluster) {
         return Applied::Unchanged;
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostValue, Role, Server};
+use crate::configuration::{HostValue, Role, Server};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId};
 use crate::raft::Membership;
 pub use crate::raft::shards::{CopyStatus, IGNORED_SHARD_NAMES, MAIN, WILDCARD};
@@ -95,7 +95,7 @@ impl Settings {
     }
 
     /// Renames a server in the placement, the owner, the roles and the data centre lists.
-    pub(super) fn rename_server(&mut self, from: &str, to: &str) {
+    pub(crate) fn rename_server(&mut self, from: &str, to: &str) {
         rename_in(&mut self.placements, from, to, PlacementRule::Server);
         rename_owner(&mut self.owner, from, to);
         match self.roles.remove(from) {
@@ -107,7 +107,7 @@ impl Settings {
 }
 
 /// If `list` has an entry for the server `from`, renames it and drops any previous entry for `to`.
-pub(super) fn rename_in<T: PartialEq>(
+pub(crate) fn rename_in<T: PartialEq>(
     list: &mut Vec<T>,
     from: &str,
     to: &str,
@@ -120,7 +120,7 @@ pub(super) fn rename_in<T: PartialEq>(
     }
 }
 
-pub(super) fn rename_owner(owner: &mut Option<String>, from: &str, to: &str) {
+pub(crate) fn rename_owner(owner: &mut Option<String>, from: &str, to: &str) {
     if owner.as_deref() == Some(from) {
         *owner = Some(to.to_owned());
     }
@@ -155,7 +155,7 @@ pub struct Database {
     pub created: ConfigVersion,
     /// The settings for all shards.
     pub settings: Settings,
-    /// The record that the host's [rules](super::HostRules::database_record) keep about it.
+    /// The record that the host's [rules](crate::configuration::HostRules::database_record) keep about it.
     pub host_record: Option<HostValue>,
     /// The shards by name, always including [`MAIN`]. Unchanged shards are shared between
     /// configuration versions.
@@ -184,7 +184,7 @@ impl Database {
 }
 
 /// The role that `settings` give to a server name, ignoring its role in the cluster.
-pub(super) fn role_of_name(settings: &Settings, name: &str) -> Role {
+pub(crate) fn role_of_name(settings: &Settings, name: &str) -> Role {
     let listed = settings.roles.get(name).or_else(|| settings.roles.get(WILDCARD));
     listed.copied().unwrap_or(Role::Master)
 }
@@ -231,7 +231,7 @@ pub struct Shard {
     /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
     pub bootstrap: Option<ShardBootstrap>,
     /// The masters that were running when the shard was last recovered. See
-    /// [`ShardRef::surviving_masters`](super::ShardRef::surviving_masters).
+    /// [`ShardRef::surviving_masters`](crate::configuration::ShardRef::surviving_masters).
     #[serde(default, skip_serializing_if = "quorate_codec::is_default")]
     pub survivors: BTreeSet<NodeId>,
 }

@@ -45,7 +45,7 @@ pub(crate) struct PlacementScheduler {
 
 impl PlacementScheduler {
     /// The next change of placement, if one is due. `lost` is as in [`Prospects`].
-    pub(super) fn next_command(
+    pub(crate) fn next_command(
         &mut self,
         cx: &View,
         replicas: &dyn Replicas,

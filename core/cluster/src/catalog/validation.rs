@@ -3,16 +3,17 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::database::role_of_name;
-use super::{
+use crate::catalog::database::role_of_name;
+use crate::catalog::placement::{by_count as placer, lists};
+use crate::configuration::{
     Configuration, Database, DatabaseRules, IGNORED_SHARD_NAMES, MAIN, PlacementEntry,
     PlacementRule, QuorumRule, Rejection, Role, ServerStatus, Settings, Shard, ShardRef,
-    ShardRules, WILDCARD, check_server_name, check_zone_name, placement, placer,
+    ShardRules, WILDCARD, check_server_name, check_zone_name,
 };
 use crate::ids::{LogId, NodeId};
 
 /// The names of the shards that `rules` define, always including [`MAIN`].
-pub(super) fn shard_names(rules: &DatabaseRules) -> BTreeSet<String> {
+pub(crate) fn shard_names(rules: &DatabaseRules) -> BTreeSet<String> {
     let named = rules.shards.keys().filter(|name| *name != WILDCARD && !is_ignored_name(name));
     named.cloned().chain([MAIN.to_owned()]).collect()
 }
@@ -23,7 +24,7 @@ fn is_ignored_name(name: &str) -> bool {
 
 /// Validates a shard name, which becomes a directory name on a possibly case-insensitive file
 /// system.
-pub(super) fn check_shard_name(database: &str, name: &str) -> Result<(), Rejection> {
+pub(crate) fn check_shard_name(database: &str, name: &str) -> Result<(), Rejection> {
     if check_server_name(name).is_ok() && !is_ignored_name(name) {
         return Ok(());
     }
@@ -32,7 +33,7 @@ pub(super) fn check_shard_name(database: &str, name: &str) -> Result<(), Rejecti
 }
 
 /// Validates the server and data centre names in `settings`.
-pub(super) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
+pub(crate) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
     let roles = settings.roles.keys().filter(|name| *name != WILDCARD);
     let placements = settings.placements.iter().filter_map(|place| match place {
         PlacementRule::Server(name) => Some(name),
@@ -50,7 +51,7 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
 
 /// The zone in which a database commits if its rules name none: that of its static owner or of its
 /// first named server, or else the one with most masters.
-pub(super) fn default_zone(config: &Configuration, settings: &Settings) -> Option<String> {
+pub(crate) fn default_zone(config: &Configuration, settings: &Settings) -> Option<String> {
     let first = settings.placements.iter().find_map(|place| match place {
         PlacementRule::Server(name) => Some(name),
         PlacementRule::NewNode => None,
@@ -64,7 +65,7 @@ pub(super) fn default_zone(config: &Configuration, settings: &Settings) -> Optio
 
 /// How strictly rules are validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Validation {
+pub(crate) enum Validation {
     /// All checks apply, as for an operator's command.
     Strict,
     /// For the databases of a cluster that merges into this one. Its other servers join later, so
@@ -76,18 +77,18 @@ pub(super) enum Validation {
 }
 
 /// Builds and validates the shards of one database.
-pub(super) struct ShardBuilder<'a> {
-    pub(super) config: &'a Configuration,
-    pub(super) name: &'a str,
+pub(crate) struct ShardBuilder<'a> {
+    pub(crate) config: &'a Configuration,
+    pub(crate) name: &'a str,
     /// The database, with its new settings.
-    pub(super) database: &'a Database,
-    pub(super) validation: Validation,
+    pub(crate) database: &'a Database,
+    pub(crate) validation: Validation,
 }
 
 impl ShardBuilder<'_> {
     /// Builds the shard that `rules` describe. An existing shard (`before`) keeps its copies and
     /// bootstrap state; a new one is bootstrapped.
-    pub(super) fn build(
+    pub(crate) fn build(
         &self,
         shard: &str,
         rules: &ShardRules,
@@ -114,7 +115,7 @@ impl ShardBuilder<'_> {
         };
         let mut built = Shard {
             log,
-            placements: placement::placements(self.config, placements, old_placements, is_included),
+            placements: lists::placements(self.config, placements, old_placements, is_included),
             owner: None,
             write_quorum: rules.write_quorum,
             read_quorum: rules.read_quorum,
@@ -128,7 +129,7 @@ impl ShardBuilder<'_> {
         };
         if before.is_none() {
             for node in placer::initial_servers(self.view(shard, &built)) {
-                placement::insert(&mut built.placements, node);
+                lists::insert(&mut built.placements, node);
             }
         }
         if self.validation == Validation::Strict {
@@ -203,7 +204,7 @@ impl ShardBuilder<'_> {
     }
 
     /// Makes `owner` the static owner, and lists it by name so that its entry survives a removal.
-    pub(super) fn set_owner(
+    pub(crate) fn set_owner(
         &self,
         name: &str,
         shard: &mut Shard,
@@ -234,7 +235,7 @@ impl ShardBuilder<'_> {
 }
 
 /// Checks that the cluster has enough servers for the shard's number of copies.
-pub(super) fn check_copies(shard: ShardRef<'_>) -> Result<(), Rejection> {
+pub(crate) fn check_copies(shard: ShardRef<'_>) -> Result<(), Rejection> {
     let masters = shard.config.servers.values().filter(|server| shard.accepts(server)).count();
     match shard.wanted_copies().and(shard.database.settings.copies).map(usize::from) {
         Some(copies) if copies > masters => {
@@ -245,7 +246,7 @@ pub(super) fn check_copies(shard: ShardRef<'_>) -> Result<(), Rejection> {
 }
 
 /// Checks that the database's zone has enough masters that the shard is, or can be, placed on.
-pub(super) fn check_zone(shard: ShardRef<'_>) -> Result<(), Rejection> {
+pub(crate) fn check_zone(shard: ShardRef<'_>) -> Result<(), Rejection> {
     let settings = &shard.database.settings;
     let needed = match settings.commits_in_zone {
         true => Settings::ZONE_VOTERS_MIN,
@@ -291,7 +292,7 @@ fn no_master_online(shard: ShardRef<'_>) -> Rejection {
 
 /// Checks that each fixed quorum is within the number of masters the shard could have, minus
 /// `removed_masters`. A `<NEW_NODE>` marker allows any number, or the database's number of copies.
-pub(super) fn check_quorums(shard: ShardRef<'_>, removed_masters: usize) -> Result<(), Rejection> {
+pub(crate) fn check_quorums(shard: ShardRef<'_>, removed_masters: usize) -> Result<(), Rejection> {
     let settings = &shard.database.settings;
     let awaited =
         shard.missing_servers().filter(|name| role_of_name(settings, name) == Role::Master);

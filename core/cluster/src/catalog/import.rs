@@ -2,8 +2,8 @@
 //!
 //! The *source* is a cluster whose only server, the *importer*, holds databases. It asks the
 //! *target* cluster to reserve their names with
-//! [`ConfigCommand::Reserve`](super::ConfigCommand::Reserve), seals its shards, and commits
-//! [`ConfigCommand::DissolveImporting`](super::ConfigCommand::DissolveImporting). The importer then
+//! [`ConfigCommand::Reserve`](crate::configuration::ConfigCommand::Reserve), seals its shards, and commits
+//! [`ConfigCommand::DissolveImporting`](crate::configuration::ConfigCommand::DissolveImporting). The importer then
 //! joins the target with a new id, and that `Join` entry creates the databases.
 //!
 //! Invariants:
@@ -15,10 +15,10 @@
 //! * *The source dissolves with exactly what was reserved.* The dissolution lists the databases and
 //!   is rejected if the configuration differs by then.
 //! * *Restrictions travel with the databases.* The reservation carries the host's
-//!   [restrictions](super::HostRules::restrictions), so the target has them before it has the data.
+//!   [restrictions](crate::configuration::HostRules::restrictions), so the target has them before it has the data.
 //!   The dissolution repeats them, and is rejected if they have changed since.
 //! * *A shard is imported once.* Its log in the target is bootstrapped with the importer as the
-//!   only voter, starting from the imported copy: see [`super::ShardBootstrap`]. No write can
+//!   only voter, starting from the imported copy: see [`crate::configuration::ShardBootstrap`]. No write can
 //!   precede the content, and a log is initialized only once. Log indexes restart, and the database
 //!   gets a new id, so old consistency tokens are recognized as stale.
 //! * *The import is atomic.* One entry creates all shards of all reserved databases.
@@ -28,12 +28,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::database::{rename_in, rename_owner, role_of_name};
-use super::validation::Validation::{self, AlreadyAccepted};
-use super::{
+use crate::catalog::changes;
+use crate::catalog::database::{rename_in, rename_owner, role_of_name};
+use crate::catalog::placement::lists;
+use crate::catalog::validation::Validation::{self, AlreadyAccepted};
+use crate::configuration::{
     Absorption, Addresses, Applied, Configuration, DatabaseRules, ImportAttempt, ImportOrigin,
     ImportReservation, ImportedDatabase, PlacementRule, Rejection, Role, Server, ServerStatus,
-    Shard, databases, placement,
+    Shard,
 };
 use crate::ids::{ClusterId, DatabaseId, Incarnation, LogId, NodeId};
 use crate::version::Release;
@@ -86,7 +88,7 @@ impl Configuration {
 
     /// An upper bound on the encoded size after all reserved imports have completed. Commands that
     /// grow the configuration must leave room for them.
-    pub(super) fn encoded_bytes_with_reserved(&self) -> usize {
+    pub(crate) fn encoded_bytes_with_reserved(&self) -> usize {
         let current = self.encoded_bytes();
         if self.reservations.is_empty() {
             return current;
@@ -113,19 +115,19 @@ impl Configuration {
     }
 
     /// Whether `cluster` is recorded as having dissolved into this one, or as abandoned for it.
-    pub(super) fn has_ended(&self, cluster: ClusterId) -> bool {
+    pub(crate) fn has_ended(&self, cluster: ClusterId) -> bool {
         matches!(self.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned))
     }
 
     /// The numbers of reserved databases and shards.
-    pub(super) fn reserved_counts(&self) -> (usize, usize) {
+    pub(crate) fn reserved_counts(&self) -> (usize, usize) {
         let all = self.reservations.values();
         all.fold((0, 0), |(d, l), b| (d + b.databases.len(), l + b.log_count()))
     }
 }
 
 /// Records the reservation of the source `cluster`, in place of an older one.
-pub(super) fn reserve(
+pub(crate) fn reserve(
     config: &mut Configuration,
     cluster: ClusterId,
     reservation: &ImportReservation,
@@ -148,7 +150,7 @@ pub(super) fn reserve(
     // undone.
     let mut trial = config.clone();
     simulate_import(&mut trial, cluster, reservation.importer, reservation, Validation::Imported)?;
-    super::merge::absorb(config, cluster)?;
+    crate::configuration::merge::absorb(config, cluster)?;
     config.reservations.insert(cluster, reservation.clone());
     Ok(Applied::Changed)
 }
@@ -162,7 +164,7 @@ fn check_name(
     reservation: &ImportReservation,
 ) -> Result<(), Rejection> {
     let name = reservation.name.clone();
-    super::rejection::check_server_name(&name)?;
+    crate::configuration::rejection::check_server_name(&name)?;
     if let Some((holder, server)) = config.by_name(&name)
         && (holder != reservation.importer || server.status != ServerStatus::Away)
     {
@@ -179,7 +181,7 @@ fn check_name(
 
 /// Checks that the cluster has a free server slot, keeping one for each reservation. `from` is the
 /// joining node's former cluster and, if it imports databases, its id there.
-pub(super) fn check_server_capacity(
+pub(crate) fn check_server_capacity(
     config: &Configuration,
     from: Option<(ClusterId, Option<NodeId>)>,
 ) -> Result<(), Rejection> {
@@ -226,7 +228,7 @@ fn simulate_import(
     validation: Validation,
 ) -> Result<(), Rejection> {
     config.servers.insert(node, placeholder_server(config, reservation));
-    placement::add_server(config, node, None);
+    lists::add_server(config, node, None);
     create_imported_databases(config, cluster, (node, &reservation.name), reservation, validation)
 }
 
@@ -240,7 +242,7 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
 }
 
 /// Releases a reservation at the source cluster's request.
-pub(super) fn release(
+pub(crate) fn release(
     config: &mut Configuration,
     cluster: ClusterId,
     attempt: ImportAttempt,
@@ -257,7 +259,7 @@ pub(super) fn release(
 }
 
 /// Drops a reserved database name at an operator's request. `None` if the name is not reserved.
-pub(super) fn drop_reserved_name(config: &mut Configuration, name: &str) -> Option<Applied> {
+pub(crate) fn drop_reserved_name(config: &mut Configuration, name: &str) -> Option<Applied> {
     let (cluster, _) = config.reservation_for(name)?;
     let reservation = config.reservations.get_mut(&cluster)?;
     reservation.databases.retain(|database| !database.name.eq_ignore_ascii_case(name));
@@ -268,7 +270,7 @@ pub(super) fn drop_reserved_name(config: &mut Configuration, name: &str) -> Opti
 }
 
 /// Dissolves the source cluster. `databases` must match exactly those that are not `archived`.
-pub(super) fn dissolve(
+pub(crate) fn dissolve(
     config: &mut Configuration,
     into: ClusterId,
     addresses: &[std::net::SocketAddr],
@@ -281,12 +283,18 @@ pub(super) fn dissolve(
     if !config.without(archived).matches_import(databases) {
         return Err(Rejection::ImportMismatch);
     }
-    super::merge::mark_dissolved(config, into, addresses, !databases.is_empty(), archived.clone())
+    crate::configuration::merge::mark_dissolved(
+        config,
+        into,
+        addresses,
+        !databases.is_empty(),
+        archived.clone(),
+    )
 }
 
 /// Creates the reserved databases if the joining `node` was the importer of the dissolved
 /// `cluster`.
-pub(super) fn complete_import(
+pub(crate) fn complete_import(
     config: &mut Configuration,
     cluster: ClusterId,
     former_id: NodeId,
@@ -317,7 +325,7 @@ fn create_imported_databases(
         ensure_placement(&mut rules, &database.logs, name, true);
         // The importer has to vote, and its zone is not recorded yet.
         rules.settings.commits_in_zone = false;
-        databases::create(config, &database.name, database.id, &rules, validation)?;
+        changes::create(config, &database.name, database.id, &rules, validation)?;
         let version = config.version.next();
         let Some(mut created) = config.databases.get(&database.name).map(|it| (**it).clone())
         else {
@@ -349,7 +357,7 @@ fn rename(rules: &mut DatabaseRules, from: &str, to: &str) {
 
 /// Changes the rules so that the server `name` is a master with a copy of every shard in `shards`.
 /// `is_implied` says that the `<NEW_NODE>` marker is enough for that.
-pub(super) fn ensure_placement(
+pub(crate) fn ensure_placement(
     rules: &mut DatabaseRules,
     shards: &BTreeMap<String, LogId>,
     name: &str,
@@ -380,7 +388,7 @@ pub(super) fn ensure_placement(
 }
 
 /// Whether `node` has yet to import this shard, whose content no other server has.
-pub(super) fn is_pending_importer(shard: &Shard, node: NodeId) -> bool {
+pub(crate) fn is_pending_importer(shard: &Shard, node: NodeId) -> bool {
     let bootstrap = shard.bootstrap.as_ref();
     bootstrap.is_some_and(|f| f.origin.is_some() && f.pending_voters.contains(&node))
         && !shard.awaits_content()

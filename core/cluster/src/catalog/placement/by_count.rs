@@ -1,9 +1,9 @@
 //! Chooses the servers for the shards of databases that ask for a number of copies.
 //!
 //! A copy moves in two steps: one is added, and once all are complete, the least wanted one is
-//! dropped, if the [rule for votes](super::Resilience) allows it. Each step follows from the
+//! dropped, if the [rule for votes](crate::configuration::Resilience) allows it. Each step follows from the
 //! configuration, so a new coordinator continues where the last one stopped.
-//! [`plan_shard`](super::plan_shard) changes the voters, and the shard's leader reports when that
+//! [`plan_shard`](crate::configuration::plan_shard) changes the voters, and the shard's leader reports when that
 //! has ended the move.
 //!
 //! Only a shard's leader makes a copy complete. A shard without a quorum therefore loses no copy.
@@ -19,9 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::catalog::placement::lists;
+use crate::configuration::{
     Applied, Configuration, CopyStatus, PlacementEntry, Role, Server, ServerStatus, Settings,
-    ShardRef, placement,
+    ShardRef,
 };
 use crate::ids::{ConfigVersion, LogId, NodeId};
 use crate::raft::Membership;
@@ -124,14 +125,14 @@ pub(crate) fn plan_placement(
 /// merely preferred does not justify that: the shard could not start, and it moves there once a
 /// server is available. Test:
 /// `new_shard_starts_outside_its_preferred_zone_if_the_only_server_there_has_just_failed`.
-pub(super) fn initial_servers(shard: ShardRef<'_>) -> Vec<NodeId> {
+pub(crate) fn initial_servers(shard: ShardRef<'_>) -> Vec<NodeId> {
     let prospects = Prospects::default();
     let placer = Placer::new(shard.config, &prospects, 0);
     let mut holders = placer.counted(shard);
     let named = holders.len();
     let all = Vec::from_iter(shard.config.servers.keys().copied());
     let mut online = all.clone();
-    online.retain(|node| placement::is_online(shard.config, *node));
+    online.retain(|node| lists::is_online(shard.config, *node));
     while Some(holders.len()) < shard.wanted_copies() {
         let [online, any] = [&online, &all].map(|it| placer.best_target(shard, &holders, it));
         let lacks_voters = |node| match shard.database.settings.commits_in_zone {
@@ -147,15 +148,15 @@ pub(super) fn initial_servers(shard: ShardRef<'_>) -> Vec<NodeId> {
 
 /// Applies the steps that are still valid. Other entries may have been committed since they were
 /// planned, so each is checked again.
-pub(super) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -> Applied {
+pub(crate) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -> Applied {
     let mut applied = Applied::Unchanged;
     for PlacementStep { log, node, kind, observed_version } in steps.iter().copied() {
         let shard = config.shard_of(log).filter(|shard| shard.may_move());
         let Some(shard) = shard.filter(|it| it.shard.revised <= observed_version) else { continue };
-        let mut changed = super::Shard { is_moving: true, ..shard.shard.clone() };
+        let mut changed = crate::configuration::Shard { is_moving: true, ..shard.shard.clone() };
         let is_new = config.servers.contains_key(&node) && !shard.shard.copies.contains_key(&node);
         match kind {
-            StepKind::Add if is_new => placement::insert(&mut changed.placements, node),
+            StepKind::Add if is_new => lists::insert(&mut changed.placements, node),
             StepKind::Drop if shard.is_dispensable(node) => {
                 changed.placements.retain(|place| *place != PlacementEntry::Joined(node));
             }
@@ -163,7 +164,7 @@ pub(super) fn apply_steps(config: &mut Configuration, steps: &[PlacementStep]) -
         }
         let ((name, shard_name), mut database) = (shard.names(), shard.database.clone());
         database.shards.insert(shard_name, changed.into());
-        config.databases.insert(&name, placement::reconcile_database(config, database));
+        config.databases.insert(&name, lists::reconcile_database(config, database));
         applied = Applied::Changed;
     }
     applied
@@ -209,7 +210,7 @@ impl ShardRef<'_> {
         let is_arriving = move |(node, status): &(&NodeId, &CopyStatus)| {
             matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
                 && self.wanted_copies().is_some()
-                && placement::is_online(self.config, **node)
+                && lists::is_online(self.config, **node)
         };
         self.shard.copies.iter().filter(is_arriving).map(|(node, _)| *node)
     }
@@ -237,7 +238,7 @@ impl ShardRef<'_> {
     }
 
     /// Whether a copy is left to drop.
-    pub(super) fn has_surplus(self) -> bool {
+    pub(crate) fn has_surplus(self) -> bool {
         let is_movable = |node| movable(self).any(|id| id == node);
         let copies = self.servers().filter(|(node, it)| self.accepts(it) || is_movable(*node));
         self.wanted_copies().is_some_and(|wanted| copies.count() > wanted)
@@ -245,7 +246,7 @@ impl ShardRef<'_> {
     }
 
     /// Whether `server` may hold one of the [`Self::wanted_copies`].
-    pub(super) fn accepts(self, server: &Server) -> bool {
+    pub(crate) fn accepts(self, server: &Server) -> bool {
         !server.is_draining && self.database.configured_role(server) == Role::Master
     }
 
@@ -459,7 +460,7 @@ impl<'a> Placer<'a> {
         // server is away, then the most loaded server, then an incomplete copy.
         movable(shard).filter(|node| has_too_many && counted.contains(node)).min_by_key(|node| {
             let rest = self.penalty(shard, counted.iter().copied().filter(|it| it != node));
-            let is_online = placement::is_online(shard.config, *node);
+            let is_online = lists::is_online(shard.config, *node);
             let load = Reverse(self.loads[node]);
             (rest, is_online, load, shard.is_complete_on(*node))
         })

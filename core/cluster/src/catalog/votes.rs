@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{PlacementEntry, Role, Server, Settings, ShardRef};
+use crate::configuration::{PlacementEntry, Role, Server, Settings, ShardRef};
 use crate::ids::NodeId;
 
 /// The failures that a set of voters survives.
@@ -57,7 +57,7 @@ impl Resilience {
     }
 
     /// The lower of the two in each respect.
-    pub(super) fn limited_to(self, other: Self) -> Self {
+    pub(crate) fn limited_to(self, other: Self) -> Self {
         Self {
             voters: self.voters.min(other.voters),
             servers: self.servers.min(other.servers),
@@ -97,13 +97,13 @@ impl<'a> ShardRef<'a> {
     }
 
     /// The resilience of the masters that the shard would have without the copy on `dropped`.
-    pub(super) fn resilience_without(self, dropped: Option<NodeId>) -> Resilience {
+    pub(crate) fn resilience_without(self, dropped: Option<NodeId>) -> Resilience {
         let rest = self.servers().filter(move |(id, _)| Some(*id) != dropped);
         self.resilience(self.choose_voters(rest).map(|(id, _)| id))
     }
 
     /// Whether the servers that are not draining span enough zones to take over from the masters.
-    pub(super) fn has_zones_to_move_to(self) -> bool {
+    pub(crate) fn has_zones_to_move_to(self) -> bool {
         let all = self.config.servers.iter().map(|(id, server)| (*id, server));
         let best = self.choose_voters(all.filter(|(_, server)| !server.is_draining));
         let complete = |(id, _)| (self.zone_of(id), true);

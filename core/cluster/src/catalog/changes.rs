@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::validation::{
+use crate::catalog::placement::lists;
+use crate::catalog::validation::{
     ShardBuilder, Validation, check_settings, check_shard_name, default_zone, shard_names,
 };
-use super::{
+use crate::configuration::{
     Applied, Configuration, CopyStatus, CopyUpdate, Database, DatabaseRules, MAIN, Rejection,
-    Shard, ShardRef, ShardRules, check_server_name, placement,
+    Shard, ShardRef, ShardRules, check_server_name,
 };
 use crate::ids::{ConfigVersion, DatabaseId, LogId, NodeId};
 
-pub(super) fn configure(
+pub(crate) fn configure(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -29,7 +30,7 @@ pub(super) fn configure(
     }
 }
 
-pub(super) fn create(
+pub(crate) fn create(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -40,7 +41,7 @@ pub(super) fn create(
     build_and_store(config, name, empty, rules, validation)
 }
 
-pub(super) fn new_database(
+pub(crate) fn new_database(
     config: &Configuration,
     name: &str,
     id: DatabaseId,
@@ -71,7 +72,7 @@ pub(super) fn new_database(
 }
 
 /// The database with the new settings and without the dropped shards.
-pub(super) fn changed_database(
+pub(crate) fn changed_database(
     config: &Configuration,
     name: &str,
     id: DatabaseId,
@@ -107,7 +108,7 @@ fn build_and_store(
 
 /// Builds the shards of `database` from `rules`. Returns it with the highest log id in use, or a
 /// non-empty list of distinct problems.
-pub(super) fn build_database(
+pub(crate) fn build_database(
     config: &Configuration,
     name: &str,
     mut database: Database,
@@ -161,7 +162,7 @@ fn store_database(
     database: Database,
     last_log: LogId,
 ) -> Result<Applied, Rejection> {
-    let database = placement::reconcile_database(config, database);
+    let database = lists::reconcile_database(config, database);
     if config.databases.get(name).is_some_and(|before| **before == database) {
         return Ok(Applied::Unchanged);
     }
@@ -170,7 +171,7 @@ fn store_database(
     Ok(Applied::Changed)
 }
 
-pub(super) fn add_shard(
+pub(crate) fn add_shard(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -186,7 +187,7 @@ pub(super) fn add_shard(
     store_database(config, name, database, log)
 }
 
-pub(super) fn drop_shard(
+pub(crate) fn drop_shard(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -201,7 +202,7 @@ pub(super) fn drop_shard(
     Ok(Applied::Changed)
 }
 
-pub(super) fn set_owner(
+pub(crate) fn set_owner(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -219,7 +220,7 @@ pub(super) fn set_owner(
     store_database(config, name, database, last_log)
 }
 
-pub(super) fn set_copies(
+pub(crate) fn set_copies(
     config: &mut Configuration,
     updates: &[CopyUpdate],
 ) -> Result<Applied, Rejection> {
@@ -250,13 +251,13 @@ fn set_copy(config: &mut Configuration, update: CopyUpdate) -> Result<Applied, R
         let (server, (database, shard)) = (config.name_of(node), shard.names());
         return Err(Rejection::InvalidCopyTransition { server, database, shard, from, to });
     }
-    if to != CopyStatus::NotAvailable && !placement::is_online(config, node) {
+    if to != CopyStatus::NotAvailable && !lists::is_online(config, node) {
         return Err(Rejection::ServerAway { server: config.name_of(node) });
     }
     Ok(store_copy_status(config, log, node, to))
 }
 
-pub(super) fn set_offline(
+pub(crate) fn set_offline(
     config: &mut Configuration,
     log: LogId,
     node: NodeId,
@@ -271,7 +272,7 @@ pub(super) fn set_offline(
     Ok(store_copy_status(config, log, node, to))
 }
 
-pub(super) fn mark_log_initialized(
+pub(crate) fn mark_log_initialized(
     config: &mut Configuration,
     log: LogId,
     nodes: &BTreeSet<NodeId>,
@@ -280,7 +281,7 @@ pub(super) fn mark_log_initialized(
     Ok(change_shard(config, log, |shard| shard.bootstrap = shard.bootstrap_without(nodes)))
 }
 
-pub(super) fn end_moves(
+pub(crate) fn end_moves(
     config: &mut Configuration,
     logs: &[LogId],
     observed: ConfigVersion,
@@ -312,7 +313,7 @@ fn store_copy_status(
 }
 
 /// Changes one shard. All others stay shared with the previous version.
-pub(super) fn change_shard(
+pub(crate) fn change_shard(
     config: &mut Configuration,
     log: LogId,
     edit: impl Fn(&mut Shard),

@@ -45,7 +45,7 @@ pub(super) fn are_members_gone(cx: &LifecycleContext) -> bool {
 }
 
 /// The stop reason that follows from the dissolution in the applied configuration.
-pub(super) fn stop_reason(cx: &LifecycleContext) -> Option<StopReason> {
+pub(crate) fn stop_reason(cx: &LifecycleContext) -> Option<StopReason> {
     let config = cx.cluster_config.as_ref()?;
     let dissolved = config.dissolved_into.as_ref()?;
     let archived = config.archived_shards().filter_map(|shard| {

@@ -9,9 +9,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::catalog::changes;
+use crate::catalog::placement::lists;
+use crate::configuration::{
     Applied, Configuration, CopyStatus, ImportOrigin, PlacementEntry, RecoveredContent, Rejection,
-    Role, Settings, Shard, ShardRef, databases, placement, servers,
+    Role, Settings, Shard, ShardRef, servers,
 };
 use crate::ids::{LogId, NodeId};
 use crate::version::ClusterVersion;
@@ -56,8 +58,8 @@ impl ShardRef<'_> {
     }
 }
 
-/// Applies [`ConfigCommand::RecoverShards`](super::ConfigCommand::RecoverShards), entirely or not at all.
-pub(super) fn recover(
+/// Applies [`ConfigCommand::RecoverShards`](crate::configuration::ConfigCommand::RecoverShards), entirely or not at all.
+pub(crate) fn recover(
     config: &mut Configuration,
     shards: &[ShardRecovery],
     absent: &BTreeSet<NodeId>,
@@ -88,7 +90,7 @@ pub(super) fn recover(
 fn record_survivors(config: &mut Configuration, log: LogId, absent: &BTreeSet<NodeId>) {
     let masters = config.shard_of(log).into_iter().flat_map(ShardRef::masters);
     let survivors = BTreeSet::from_iter(masters.map(|(node, _)| node));
-    databases::change_shard(config, log, |shard| shard.survivors = &survivors - absent);
+    changes::change_shard(config, log, |shard| shard.survivors = &survivors - absent);
 }
 
 /// Makes a shard start again from `origin`, and returns its new log.
@@ -127,7 +129,7 @@ fn restart(
     let ((name, shard_name), mut database) = (old.names(), old.database.clone());
     config.last_log = config.last_log.max(log);
     database.shards.insert(shard_name, Arc::new(shard));
-    let database = placement::reconcile_database(config, database);
+    let database = lists::reconcile_database(config, database);
     config.databases.insert(&name, database);
     Ok(log)
 }

@@ -13,7 +13,7 @@ use imbl::ordmap::DiffItem;
 use quorate_codec::{encode, encoded_len};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::Database;
+use crate::configuration::Database;
 use crate::ids::{LogId, NodeId};
 
 /// The databases, sorted by name. It is encoded as a map from names to databases.
@@ -96,7 +96,7 @@ impl DatabaseMap {
     }
 
     /// The database and shard name of a log.
-    pub(super) fn names_of(&self, log: LogId) -> Option<&(String, String)> {
+    pub(crate) fn names_of(&self, log: LogId) -> Option<&(String, String)> {
         self.by_log.get(&log).map(Arc::as_ref)
     }
 
@@ -106,16 +106,16 @@ impl DatabaseMap {
     }
 
     /// By how many bytes its encoding exceeds that of an empty map.
-    pub(super) fn encoded_growth(&self) -> usize {
+    pub(crate) fn encoded_growth(&self) -> usize {
         self.bytes + encoded_len(&self.len()) - encoded_len(&0_usize)
     }
 
-    pub(super) fn checksum(&self) -> u32 {
+    pub(crate) fn checksum(&self) -> u32 {
         self.checksum
     }
 
     /// Adds or replaces a database.
-    pub(super) fn insert(&mut self, name: &str, database: Database) {
+    pub(crate) fn insert(&mut self, name: &str, database: Database) {
         let database = Arc::new(database);
         let encoded = encode(&(name, &*database));
         self.bytes += encoded.len();
@@ -133,7 +133,7 @@ impl DatabaseMap {
     }
 
     /// Removes a database. Returns whether it existed.
-    pub(super) fn remove(&mut self, name: &str) -> bool {
+    pub(crate) fn remove(&mut self, name: &str) -> bool {
         let Some(before) = self.by_name.remove(name) else { return false };
         self.by_lowercase.remove(&name.to_ascii_lowercase());
         self.forget(name, &before, None);
@@ -141,7 +141,7 @@ impl DatabaseMap {
     }
 
     /// Replaces each database for which `change` returns a new value.
-    pub(super) fn update(&mut self, mut change: impl FnMut(&Database) -> Option<Database>) {
+    pub(crate) fn update(&mut self, mut change: impl FnMut(&Database) -> Option<Database>) {
         for (name, database) in &self.by_name.clone() {
             change(database).into_iter().for_each(|changed| self.insert(name, changed));
         }

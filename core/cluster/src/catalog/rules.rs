@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Database, PlacementEntry, PlacementRule, QuorumRule, Settings, Shard};
+use crate::configuration::{Database, PlacementEntry, PlacementRule, QuorumRule, Settings, Shard};
 
 /// The rules for a database: the content of its JSON configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

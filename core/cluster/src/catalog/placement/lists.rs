@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::database::{rename_in, rename_owner};
-use super::{
+use crate::catalog::database::{rename_in, rename_owner};
+use crate::configuration::{
     Configuration, CopyStatus, Database, PlacementEntry, PlacementRule, ServerStatus, Shard,
 };
 use crate::ids::{ConfigVersion, NodeId};
@@ -28,14 +28,14 @@ fn resolve(place: &PlacementEntry, names: &ServerIndex) -> Option<NodeId> {
 }
 
 /// Adds `node` to a list that lacks it, before the marker if there is one.
-pub(super) fn insert(placements: &mut Vec<PlacementEntry>, node: NodeId) {
+pub(crate) fn insert(placements: &mut Vec<PlacementEntry>, node: NodeId) {
     let marker = placements.iter().position(|place| *place == PlacementEntry::NewNode);
     placements.insert(marker.unwrap_or(placements.len()), PlacementEntry::Joined(node));
 }
 
 /// Expands `rules` to placement entries. The marker stands for the servers that are not named and
 /// that `is_included` accepts: first those in `before`, in that order, then the rest by join time.
-pub(super) fn placements(
+pub(crate) fn placements(
     config: &Configuration,
     rules: &[PlacementRule],
     before: &[PlacementEntry],
@@ -69,7 +69,7 @@ pub(super) fn placements(
 
 /// Places a new server: it takes over its predecessor's entries and is inserted before every
 /// `<NEW_NODE>` marker, except in the databases that have a number of copies.
-pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
+pub(crate) fn add_server(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
     let entries = [PlacementEntry::Joined(node), PlacementEntry::Named(config.name_of(node))];
     let place = |shard: &Shard, takes_every_server: bool| {
         let mut placements = shard.placements.clone();
@@ -92,7 +92,7 @@ pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Opt
 }
 
 /// Renames a server in all placements and settings. Its copies are unaffected.
-pub(super) fn rename(config: &mut Configuration, from: &str, to: &str) {
+pub(crate) fn rename(config: &mut Configuration, from: &str, to: &str) {
     rename_in(&mut config.tie_breakers, from, to, |name| name);
     config.databases.update(|database| {
         let mut settings = database.settings.clone();
@@ -126,7 +126,7 @@ fn assign_owner_slot(config: &mut Configuration, node: NodeId, replaces: Option<
 }
 
 /// Marks the copies of a server that went away as unavailable, in the same configuration version.
-pub(super) fn mark_copies_unavailable(config: &mut Configuration, node: NodeId) {
+pub(crate) fn mark_copies_unavailable(config: &mut Configuration, node: NodeId) {
     let version = config.version.next();
     change_shards(config, |shard| {
         let status = shard.copies.get(&node)?;
@@ -141,12 +141,12 @@ pub(super) fn mark_copies_unavailable(config: &mut Configuration, node: NodeId) 
 }
 
 /// Brings every shard in line with its placement: exactly the placed servers have a copy.
-pub(super) fn reconcile(config: &mut Configuration) {
+pub(crate) fn reconcile(config: &mut Configuration) {
     change_shards(config, reconciler(config));
 }
 
 /// The same for a database that is about to be stored.
-pub(super) fn reconcile_database(config: &Configuration, database: Database) -> Database {
+pub(crate) fn reconcile_database(config: &Configuration, database: Database) -> Database {
     with_shards_changed(&database, &mut reconciler(config)).unwrap_or(database)
 }
 
@@ -203,7 +203,7 @@ fn reconciled(
 
 /// Replaces each shard for which `change` returns a new value. Untouched databases stay shared with
 /// the previous version.
-pub(super) fn change_shards(
+pub(crate) fn change_shards(
     config: &mut Configuration,
     mut change: impl FnMut(&Shard) -> Option<Shard>,
 ) {
@@ -226,6 +226,6 @@ fn with_shards_changed(
 }
 
 /// Whether a server is recorded as online.
-pub(super) fn is_online(config: &Configuration, node: NodeId) -> bool {
+pub(crate) fn is_online(config: &Configuration, node: NodeId) -> bool {
     config.servers.get(&node).is_some_and(|server| server.status == ServerStatus::Online)
 }

@@ -9,7 +9,7 @@ use super::Resolver;
 use crate::configuration::{Configuration, ServerStatus};
 use crate::ids::{ClusterId, Index, LogId};
 use crate::lifecycle::LifecycleContext;
-use crate::lifecycle::search::has_sought;
+use crate::merging::search::has_sought;
 use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMode};
 
 impl Resolver {

@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::validation::Validation;
-use super::{Applied, Configuration, DatabaseMap, DatabaseRules, Rejection, databases, placement};
+use crate::catalog::changes;
+use crate::catalog::placement::lists;
+use crate::catalog::validation::Validation;
+use crate::configuration::{Applied, Configuration, DatabaseMap, DatabaseRules, Rejection};
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 /// The databases that are loading, and the remains of those that were never finished.
@@ -54,7 +56,7 @@ impl Loads {
     }
 
     /// Rejects a change that needs every database to be complete.
-    pub(super) fn check_none(&self) -> Result<(), Rejection> {
+    pub(crate) fn check_none(&self) -> Result<(), Rejection> {
         self.names().next().map_or(Ok(()), |name| self.check_loaded(name))
     }
 
@@ -67,20 +69,20 @@ impl Loads {
     }
 }
 
-pub(super) fn begin(
+pub(crate) fn begin(
     config: &mut Configuration,
     (name, id, rules): (&str, DatabaseId, &DatabaseRules),
     loader: NodeId,
 ) -> Result<Applied, Rejection> {
-    if !placement::is_online(config, loader) {
+    if !lists::is_online(config, loader) {
         return Err(Rejection::ServerAway { server: config.name_of(loader) });
     }
-    databases::create(config, name, id, rules, Validation::Strict)?;
+    changes::create(config, name, id, rules, Validation::Strict)?;
     config.loads.loaders.insert(name.to_owned(), loader);
     Ok(Applied::Changed)
 }
 
-pub(super) fn finish(
+pub(crate) fn finish(
     config: &mut Configuration,
     name: &str,
     id: DatabaseId,
@@ -91,12 +93,12 @@ pub(super) fn finish(
     Ok(config.loads.loaders.remove(name).map_or(Applied::Unchanged, |_| Applied::Changed))
 }
 
-pub(super) fn abandon(config: &mut Configuration, name: &str, id: DatabaseId) -> Applied {
+pub(crate) fn abandon(config: &mut Configuration, name: &str, id: DatabaseId) -> Applied {
     if exists(config, name, id) { discard(config, name) } else { Applied::Unchanged }
 }
 
 /// Drops the database `name` if it is loading.
-pub(super) fn discard(config: &mut Configuration, name: &str) -> Applied {
+pub(crate) fn discard(config: &mut Configuration, name: &str) -> Applied {
     if config.loads.loaders.remove(name).is_none() {
         return Applied::Unchanged;
     }
@@ -110,16 +112,16 @@ pub(super) fn discard(config: &mut Configuration, name: &str) -> Applied {
 }
 
 /// Ends the loads whose server is away or has been removed, because nothing would finish them.
-pub(super) fn discard_orphans(config: &mut Configuration) {
+pub(crate) fn discard_orphans(config: &mut Configuration) {
     for (name, loader) in config.loads.loaders.clone() {
-        if !placement::is_online(config, loader) {
+        if !lists::is_online(config, loader) {
             discard(config, &name);
         }
     }
 }
 
 /// Ends the loads of which a shard has been recovered since `before`. It may have lost its content.
-pub(super) fn discard_recovered(config: &mut Configuration, before: &DatabaseMap) {
+pub(crate) fn discard_recovered(config: &mut Configuration, before: &DatabaseMap) {
     let after = config.databases.clone();
     for change in after.changes_since(before) {
         if change.dropped_logs().next().is_some() {
@@ -130,7 +132,7 @@ pub(super) fn discard_recovered(config: &mut Configuration, before: &DatabaseMap
 
 /// Ends all loads when the cluster is recovered. The entry that finished one may be among the lost
 /// ones, and clients may have written since, so the files are archived.
-pub(super) fn drop_all(config: &mut Configuration) {
+pub(crate) fn drop_all(config: &mut Configuration) {
     for name in std::mem::take(&mut config.loads.loaders).keys() {
         config.databases.remove(name);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DatabaseRules, HostValue};
+use crate::configuration::{DatabaseRules, HostValue};
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 /// Orders the reservation requests of one cluster: the coordinator's term, then its request id.
@@ -36,7 +36,7 @@ pub struct ImportReservation {
     pub attempt: ImportAttempt,
     /// The databases, sorted by name, without any that an operator has dropped since.
     pub databases: Vec<ImportedDatabase>,
-    /// The host's [restrictions](super::HostRules::restrictions) in the source cluster.
+    /// The host's [restrictions](crate::configuration::HostRules::restrictions) in the source cluster.
     pub restrictions: Option<HostValue>,
 }
 
@@ -46,7 +46,7 @@ impl ImportReservation {
         self.databases.iter().any(|database| database.name.eq_ignore_ascii_case(name))
     }
 
-    pub(super) fn log_count(&self) -> usize {
+    pub(crate) fn log_count(&self) -> usize {
         self.databases.iter().map(|database| database.logs.len()).sum()
     }
 }

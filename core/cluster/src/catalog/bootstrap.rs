@@ -26,15 +26,16 @@
 
 use std::collections::BTreeSet;
 
-use super::{
+use crate::catalog::placement::{by_count as placer, lists};
+use crate::configuration::{
     Applied, AutoRemove, Configuration, CopyStatus, ImportOrigin, PlacementEntry, Registration,
-    Server, ServerStatus, Shard, ShardBootstrap, ShardRef, placement, placer,
+    Server, ServerStatus, Shard, ShardBootstrap, ShardRef,
 };
 use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
 
 impl ShardBootstrap {
-    pub(super) fn new(
+    pub(crate) fn new(
         voters: BTreeSet<NodeId>,
         tie_breaker: NodeId,
         version: ConfigVersion,
@@ -59,10 +60,10 @@ impl ShardRef<'_> {
 
     /// This shard without content, and with its online masters as initial voters. Their copies are all
     /// equal, and so start as online. `None` if no master is online.
-    pub(super) fn started_empty(self) -> Option<Shard> {
+    pub(crate) fn started_empty(self) -> Option<Shard> {
         let masters = self.masters().map(|(id, _)| id);
         let mut voters =
-            BTreeSet::from_iter(masters.filter(|id| placement::is_online(self.config, *id)));
+            BTreeSet::from_iter(masters.filter(|id| lists::is_online(self.config, *id)));
         let status = |id: NodeId| match voters.contains(&id) {
             true => CopyStatus::Online,
             false => CopyStatus::NotAvailable,
@@ -85,8 +86,7 @@ impl ShardRef<'_> {
     /// This shard under the next log id, if it cannot start on its initial voters but could on others.
     pub(crate) fn restarted(self) -> Option<Shard> {
         let first = &self.shard.bootstrap.as_ref()?.first;
-        if !self.awaits_start()
-            || Quorum::of(first).is_met(|id| placement::is_online(self.config, id))
+        if !self.awaits_start() || Quorum::of(first).is_met(|id| lists::is_online(self.config, id))
         {
             return None;
         }
@@ -96,7 +96,7 @@ impl ShardRef<'_> {
             shard.placements.retain(|place| !matches!(place, PlacementEntry::Joined(_)));
         }
         for node in placer::initial_servers(ShardRef { shard: &shard, ..self }) {
-            placement::insert(&mut shard.placements, node);
+            lists::insert(&mut shard.placements, node);
         }
         let placed = ShardRef { shard: &shard, ..self };
         // Like any other shard, it waits for a master that is away rather than lower its write quorum.
@@ -116,7 +116,7 @@ fn stays(config: &Configuration, server: &Server) -> bool {
 }
 
 /// Starts those of these shards again that still cannot start on their initial voters.
-pub(super) fn restart(config: &mut Configuration, logs: &[LogId]) -> Applied {
+pub(crate) fn restart(config: &mut Configuration, logs: &[LogId]) -> Applied {
     let mut applied = Applied::Unchanged;
     for log in logs {
         let Some(old) = config.shard_of(*log) else { continue };
@@ -133,14 +133,14 @@ pub(super) fn restart(config: &mut Configuration, logs: &[LogId]) -> Applied {
 impl Shard {
     /// Makes the log start from the content at `origin`, with `node` as its only initial voter. No copy
     /// is available until it has initialized the log.
-    pub(super) fn start_from(
+    pub(crate) fn start_from(
         &mut self,
         node: NodeId,
         origin: ImportOrigin,
         version: ConfigVersion,
     ) {
         if self.copies.insert(node, CopyStatus::NotAvailable).is_none() {
-            placement::insert(&mut self.placements, node);
+            lists::insert(&mut self.placements, node);
         }
         self.copies.values_mut().for_each(|status| *status = CopyStatus::NotAvailable);
         let bootstrap = ShardBootstrap::new(BTreeSet::from([node]), node, version);
@@ -157,7 +157,7 @@ impl Shard {
     }
 
     /// The bootstrap state that remains once a leader has reported that `nodes` need not start the log.
-    pub(super) fn bootstrap_without(&self, nodes: &BTreeSet<NodeId>) -> Option<ShardBootstrap> {
+    pub(crate) fn bootstrap_without(&self, nodes: &BTreeSet<NodeId>) -> Option<ShardBootstrap> {
         let mut bootstrap = self.bootstrap.clone()?;
         bootstrap.led = true;
         bootstrap.pending_voters.retain(|id| !nodes.contains(id));

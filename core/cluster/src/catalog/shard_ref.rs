@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{
+use crate::configuration::{
     Configuration, CopyStatus, Database, PlacementEntry, QuorumRule, Server, ServerStatus, Shard,
     rotation,
 };
@@ -62,8 +62,8 @@ impl Configuration {
 }
 
 impl<'a> ShardRef<'a> {
-    /// The database and shard names, for a [`super::Rejection`].
-    pub(super) fn names(self) -> (String, String) {
+    /// The database and shard names, for a [`crate::configuration::Rejection`].
+    pub(crate) fn names(self) -> (String, String) {
         (self.database_name.to_owned(), self.name.to_owned())
     }
 
