@@ -14,7 +14,7 @@ use rand_core::Rng as _;
 
 use crate::configuration::{ConfigCommand, Configuration, HostRules, Impairment, ServerStatus};
 use crate::history::RECENT_INCARNATIONS_MAX;
-use crate::ids::{ClusterId, CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
+use crate::ids::{ClusterId, CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::raft::Raft;
 use crate::schedule::Schedule;
 use crate::time::Time;
@@ -216,11 +216,6 @@ impl<'a> View<'a> {
     /// The impairment of `node` in the applied configuration.
     pub fn impairment(&self, node: NodeId) -> Option<Impairment> {
         self.cluster_config?.servers.get(&node)?.impairment
-    }
-
-    /// Whether the latest known configuration has dropped the shard with this log.
-    pub(crate) fn is_dropped(&self, log: LogId) -> bool {
-        self.latest_config().is_some_and(|config| config.is_dropped(log))
     }
 
     /// Whether this node leads the configuration log and has applied everything committed in it.

@@ -10,12 +10,14 @@
 //! | `placement`, `votes` | Which servers have a copy, and which moves are safe |
 //! | `bootstrap`, `shard_recovery` | Starting a shard's log, and replacing one that has lost its quorum |
 //! | `reservation`, `import`, `archiving` | The commands that move databases into another cluster |
+//! | `hosted_logs` | All that the lifecycle may ask of the catalog |
 
 pub(crate) mod archiving;
 pub(crate) mod bootstrap;
 pub(crate) mod changes;
 pub(crate) mod database;
 pub(crate) mod database_map;
+mod hosted_logs;
 pub(crate) mod import;
 pub(crate) mod loading;
 pub(crate) mod placement;

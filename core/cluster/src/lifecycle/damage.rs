@@ -6,7 +6,7 @@
 //!
 //! Each leader that meets it *vouches* for its log when a quorum has answered a heartbeat that was
 //! sent afterwards, and its own copy has everything that was committed by then. The coordinator
-//! names the shards that have started. With a voucher for each, the node stops, and its driver
+//! names the logs that have started. With a voucher for each, the node stops, and its driver
 //! archives the directory and joins again under a new identity.
 //!
 //! Those quorums contain neither the node nor any that abstained before it. So however many nodes
@@ -65,12 +65,11 @@ impl Evidence {
             let commit = self.confirmed_commit(LogId::CONFIGURATION, raft);
             commit.is_some_and(|commit| raft.applied() >= commit)
         });
-        // A shard that awaits its start has no writes, and may be waiting for the peer's
+        // A log that awaits its start has no writes, and may be waiting for the peer's
         // replacement.
         // Test: `damaged_node_rejoins_although_a_new_shard_is_placed_only_on_it`.
-        let shards = cx.cluster_config.into_iter().flat_map(|config| config.shards());
-        let started = shards.filter(|it| !it.awaits_start()).map(|shard| shard.shard.log);
-        let required = (coordinates && cx.cluster_config.is_some()).then(|| started.collect());
+        let is_known = coordinates && cx.cluster_config.is_some();
+        let required = is_known.then(|| cx.started_logs().collect());
         self.voucher = Voucher { held, required };
     }
 }
@@ -100,7 +99,7 @@ impl Vouchers {
     }
 }
 
-/// Stops a damaged node once a coordinator has named the shards, and each of them is vouched for.
+/// Stops a damaged node once a coordinator has named the logs, and each of them is vouched for.
 pub(super) fn rejoin_if_damaged(cx: &LifecycleContext) -> Option<Action> {
     if !cx.raft.as_ref()?.abstains() || cx.state() == State::Leaving {
         return None;

@@ -13,6 +13,7 @@
 //! | `join` | Which cluster does this node ask for admission, and when? | The joining node |
 //! | `standing` | Does the cluster still list this node? | Every node |
 //! | `shutdown` | When can this node stop without taking a quorum with it? | The stopping node |
+//! | `release` | Which hosted logs still need this node? | The stopping node |
 //! | `damage` | When may a node with a damaged log start afresh? | That node, and each leader |
 //!
 //! These files ask for changes of membership. The coordinator grants them, and
@@ -29,6 +30,7 @@ mod context;
 mod damage;
 mod discovery;
 mod join;
+mod release;
 mod shutdown;
 mod standing;
 pub(crate) mod state;
@@ -161,10 +163,9 @@ impl Lifecycle {
         // A removal changes only the configuration. Each log still counts this node as a voter
         // until it has committed a membership without it, and that commit may need this node's own
         // vote. Stopping at once could leave the log without a quorum for good. Meanwhile the node
-        // hands its shards over to remaining servers, if there are any.
+        // hands its logs over to remaining servers, if there are any.
         // Test: `removed_server_of_two_stops_only_when_its_vote_is_not_needed`.
-        self.shutdown.hand_over_shards(cx, &standing);
-        self.shutdown.is_released(cx, &standing).then_some(Action::Stop(StopReason::Removed))
+        self.shutdown.release_expelled(cx, &standing).then_some(Action::Stop(StopReason::Removed))
     }
 
     /// Stops the node of a dissolved cluster, once no member needs it to learn of the dissolution.
