@@ -12,7 +12,7 @@ use self::rekeying::Rekeying;
 use self::repair::Losses;
 use super::catalog::is_restore;
 use super::{
-    Attempts, AuditCycle, AuditFailure, BackupOp, BackupOutput, BackupReport, BackupSettings, Lane,
+    AuditCycle, AuditFailure, BackupOp, BackupOutput, BackupReport, BackupSettings, Lane, Retry,
     Segment, SnapshotFailure, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark, shortened,
 };
 use quorate_raft::ids::{ConfigVersion, Index, Term};
@@ -96,10 +96,10 @@ pub struct Archiver {
     rekeying: Rekeying,
     /// The snapshot before which objects are being deleted.
     pruning: Option<SnapshotName>,
-    upload: Attempts,
-    maintenance: Attempts,
+    upload: Retry,
+    maintenance: Retry,
     /// Pruning takes the place of a snapshot while it runs, but its failures delay none.
-    prunes: Attempts,
+    prunes: Retry,
     next_segment: Time,
     /// Future watermarks, oldest first, each with the heartbeat round that confirms it.
     candidates: VecDeque<(Index, Stamp, u64)>,
@@ -140,9 +140,9 @@ impl Archiver {
             restored: Index::ZERO,
             rekeying: Rekeying::default(),
             pruning: None,
-            upload: Attempts::default(),
-            maintenance: Attempts::default(),
-            prunes: Attempts::default(),
+            upload: Retry::default(),
+            maintenance: Retry::default(),
+            prunes: Retry::default(),
             next_segment: Time::ZERO,
             candidates: VecDeque::new(),
             watermark: None,
@@ -269,7 +269,7 @@ impl Archiver {
             }
             _ => Vec::new(),
         };
-        let Some(segment) = self.seal((now, wall), after, fetched, shard.log()) else {
+        let Some(segment) = self.assemble_segment((now, wall), after, fetched, shard.log()) else {
             shard.log_mut().fetch_for_backup(first, self.settings.segment_bytes);
             return UploadStep::Reading;
         };
@@ -288,7 +288,7 @@ impl Archiver {
     pub fn finish(self, now: Time, wall: WallTime, raft: &Raft) -> Option<BackupOp> {
         let Chain::Open(after) = self.chain else { return None };
         let continues = raft.term_at(after.index) == Some(after.term);
-        let segment = self.seal((now, wall), after, Vec::new(), raft)?;
+        let segment = self.assemble_segment((now, wall), after, Vec::new(), raft)?;
         if !continues || self.upload.error().is_some() {
             return None;
         }
@@ -325,7 +325,7 @@ impl Archiver {
     }
 
     /// Assembles a segment from `fetched` and the committed entries in memory that follow it.
-    fn seal(
+    fn assemble_segment(
         &self,
         (now, wall): (Time, WallTime),
         after: Position,
@@ -345,7 +345,7 @@ impl Archiver {
             }
         }
         let uptime = self.uptime(now);
-        (!entries.is_empty()).then_some(Segment { after, sealed: wall, uptime, entries })
+        (!entries.is_empty()).then_some(Segment { after, closed: wall, uptime, entries })
     }
 
     /// Handles the outcome of the operation from [`Archiver::next_upload`].

@@ -55,7 +55,8 @@ pub struct SegmentName {
     /// The latest commit time of its entries; zero if none has one.
     pub committed: WallTime,
     /// When it was assembled.
-    pub sealed: WallTime,
+    #[serde(rename = "sealed")] // Its name in the recorded schemas.
+    pub closed: WallTime,
     /// The same moment in the timeline's uptime.
     pub uptime: Uptime,
     /// The last entry is a restore entry. Its file is not in the log, so replay cannot pass it.
@@ -81,7 +82,7 @@ impl Segment {
                 .map_or(self.after, |entry| Position { index: entry.index, term: entry.term }),
             first_committed: stamps.clone().map(|stamp| stamp.latest).min(),
             committed: stamps.map(|stamp| stamp.time).max().unwrap_or_default(),
-            sealed: self.sealed,
+            closed: self.closed,
             uptime: self.uptime,
             ends_with_restore: last.is_some_and(is_restore),
         }
@@ -218,7 +219,7 @@ pub(super) mod tests {
             first_committed: Some(WallTime(*first)),
             committed: WallTime(*last),
             uptime: Uptime(*last),
-            sealed: WallTime(*last),
+            closed: WallTime(*last),
             ends_with_restore: restores.contains(last),
         };
         Catalog {

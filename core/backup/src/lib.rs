@@ -121,7 +121,8 @@ pub struct Segment {
     /// The position that precedes the first entry.
     pub after: Position,
     /// When the owner assembled the segment.
-    pub sealed: WallTime,
+    #[serde(rename = "sealed")] // Its name in the recorded schemas.
+    pub closed: WallTime,
     /// The same moment in the timeline's uptime.
     pub uptime: Uptime,
     /// The entries. Only the last one may be a restore entry.
@@ -293,14 +294,14 @@ pub fn shortened(mut error: String) -> String {
 
 /// The state of a sequence of store operations, of which one at a time is in flight.
 #[derive(Default, Debug)]
-pub struct Attempts {
+pub struct Retry {
     in_flight: bool,
     failures: u32,
     retry_at: Time,
     error: Option<String>,
 }
 
-impl Attempts {
+impl Retry {
     /// The backoff doubles this many times.
     const DOUBLINGS_MAX: u32 = 4;
     /// Work that can wait is tried at least this often per retention period: every 50 minutes by default.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{
-    Attempts, BackupOp, BackupOutput, BackupSettings, Manifest, ManifestName, Stamp, Sweep, Uptime,
+    BackupOp, BackupOutput, BackupSettings, Manifest, ManifestName, Retry, Stamp, Sweep, Uptime,
 };
 use quorate_configuration::{Configuration, HostState};
 use quorate_raft::ids::{ConfigVersion, Term};
@@ -43,9 +43,9 @@ pub struct ManifestArchiver {
     last_put: Option<Time>,
     last_found: Time,
     operation: Option<Operation>,
-    attempts: Attempts,
+    attempts: Retry,
     /// The deletions, which run beside the other operations and delay none.
-    upkeep: Attempts,
+    upkeep: Retry,
     /// The manifest before which they are pruning, unless they are sweeping.
     pruning: Option<ManifestName>,
     next_sweep: Time,
@@ -65,8 +65,8 @@ impl ManifestArchiver {
             last_put: None,
             last_found: Time::ZERO,
             operation: None,
-            attempts: Attempts::default(),
-            upkeep: Attempts::default(),
+            attempts: Retry::default(),
+            upkeep: Retry::default(),
             pruning: None,
             next_sweep: Time::ZERO,
         }

@@ -170,7 +170,7 @@ impl Replay {
                 continue;
             }
             self.end = match follows && at.index == self.position.index.next() {
-                true => self.take(at, &entry.payload, segment.sealed, (engine, &mut batch))?,
+                true => self.take(at, &entry.payload, segment.closed, (engine, &mut batch))?,
                 false => Some(ReplayEnd::Mismatch),
             };
         }
@@ -184,7 +184,7 @@ impl Replay {
         &mut self,
         at: Position,
         payload: &Payload,
-        sealed: WallTime,
+        closed: WallTime,
         (engine, batch): (&mut (impl Engine + ?Sized), &mut Vec<Effect>),
     ) -> Result<Option<ReplayEnd>, Fault> {
         let Ok(DecodedEntry { abandons_run, action }) = self.decoder.decode(at, payload) else {
@@ -193,10 +193,10 @@ impl Replay {
         if abandons_run {
             engine.rollback()?;
         }
-        // An entry without a time was committed no later than its segment was sealed.
+        // An entry without a time was committed no later than its segment was closed.
         let stamp = match (payload, &action) {
             (_, LogAction::Skip | LogAction::Mark(_) | LogAction::ApplyChunk(_)) => None,
-            (Payload::Data(data), _) => commit_time(data).or(Some(Stamp::certain(sealed))),
+            (Payload::Data(data), _) => commit_time(data).or(Some(Stamp::certain(closed))),
             _ => None,
         };
         if let (RestoreTarget::Time(target), Some(stamp)) = (self.target, stamp)

@@ -23,10 +23,10 @@ pub enum HostInput {
     Wake,
     /// A log may have excluded a removed server, which waits for that news before it stops.
     MembershipsChanged,
-    /// A `successor` has taken a log over because its `owner` was silent. That counts against its
+    /// The `new_owner` has taken a log over because its `owner` was silent. That counts against its
     /// health.
     #[allow(missing_docs)]
-    OwnerReplaced { owner: NodeId, successor: NodeId },
+    OwnerReplaced { owner: NodeId, new_owner: NodeId },
     /// A packet on this link could not be decoded.
     InvalidPacket(LinkId),
     /// Close this link. [`Notice::LinkClosed`](crate::Notice::LinkClosed) follows.
@@ -81,8 +81,8 @@ impl Cluster {
                     self.send_info(replicas, link);
                 }
             }
-            HostInput::OwnerReplaced { owner, successor } => {
-                self.health.on_replaced(&self.node.view(), owner, successor)
+            HostInput::OwnerReplaced { owner, new_owner } => {
+                self.health.on_replaced(&self.node.view(), owner, new_owner)
             }
             HostInput::InvalidPacket(link) => self.reject_packet(replicas, link),
             HostInput::Close(link) => self.close(replicas, link),

@@ -97,7 +97,7 @@ pub trait Replicas {
     }
 
     /// Starts to transfer the leadership of `log`.
-    fn hand_over(&mut self, _log: LogId, _successor: NodeId) {}
+    fn hand_over(&mut self, _log: LogId, _transferee: NodeId) {}
 
     /// Makes the replica of `log` refuse writes. Returns whether its copy durably holds its entire
     /// log, or there is no such replica.

@@ -277,9 +277,9 @@ impl Replicas for ShardHost {
         stalls.max_by_key(|stall| (stall.unexplained, stall.total)).unwrap_or_default()
     }
 
-    fn hand_over(&mut self, log: LogId, successor: NodeId) {
+    fn hand_over(&mut self, log: LogId, transferee: NodeId) {
         if let Some(shard) = self.common.shards.touch(log) {
-            shard.transfer_ownership(self.now, successor);
+            shard.transfer_ownership(self.now, transferee);
         }
     }
 

@@ -100,7 +100,7 @@ pub use ids::{
 };
 pub use raft::Limits;
 pub use storage::{
-    CopyTrust, HardState, Identity, PendingImport, Recovered, RecoveredLog, Standing, StorageOp,
+    CopyTrust, HardState, Identity, PendingImport, Recovered, RecoveredLog, Soundness, StorageOp,
     UnloadedEntries, Window,
 };
 pub use time::{Time, WallTime};

@@ -2,7 +2,7 @@
 
 use super::Raft;
 use crate::ids::{Generation, Index};
-use crate::storage::{CopyTrust, HardState, RecoveredLog, Standing, StorageOp};
+use crate::storage::{CopyTrust, HardState, RecoveredLog, Soundness, StorageOp};
 
 impl Raft {
     /// Records that the copy `generation` is given up, compacts the log as far as possible, and closes
@@ -14,7 +14,7 @@ impl Raft {
     pub fn release(mut self, generation: Generation) -> (RecoveredLog, Vec<StorageOp>) {
         assert!(!self.abstains, "a damaged log keeps all that is left of it");
         // First, because a copy that is opened after a crash needs the entries that it has not synced.
-        let trust = CopyTrust { donor: None, standing: Standing::Released };
+        let trust = CopyTrust { donor: None, soundness: Soundness::Released };
         self.record_copy(generation, trust);
         self.compact_through(self.commit, bytes::Bytes::new());
         let ops = self.take_batch().map(|(_, ops)| ops).unwrap_or_default();

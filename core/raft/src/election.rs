@@ -361,9 +361,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Transfers leadership to the best successor, or steps down if there is none.
+    /// Transfers leadership to the best transferee, or steps down if there is none.
     pub(super) fn transfer_or_step_down(&mut self, now: Time) {
-        let best = self.best_successor(now, |_| true);
+        let best = self.best_transferee(now, |_| true);
         let started = best.is_some_and(|to| self.transfer(now, to).is_ok());
         if !started {
             self.step_down(now);
@@ -373,7 +373,7 @@ impl Raft {
     /// The best target for a leadership transfer: the active voter with the highest match index
     /// among those that `is_eligible` accepts.
     #[must_use]
-    pub fn best_successor(
+    pub fn best_transferee(
         &self,
         now: Time,
         is_eligible: impl Fn(NodeId) -> bool,

@@ -92,12 +92,13 @@ pub struct CopyTrust {
     /// share one vote.
     pub donor: Option<NodeId>,
     /// Whether the copy may be used.
-    pub standing: Standing,
+    #[serde(rename = "standing")] // Its name in the recorded schemas.
+    pub soundness: Soundness,
 }
 
 /// Whether a copy may be used.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum Standing {
+pub enum Soundness {
     /// No other copy is known to contradict it.
     #[default]
     Sound,
@@ -268,7 +269,7 @@ impl RecoveredLog {
     /// Whether the copy was given up, and the log is kept only for its term, vote and last position.
     #[must_use]
     pub fn is_released(&self) -> bool {
-        self.trust.standing == Standing::Released
+        self.trust.soundness == Soundness::Released
     }
 
     /// The copy whose files should exist.

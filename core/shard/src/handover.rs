@@ -15,7 +15,7 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long one call of [`Handover::defer_handover`] lasts.
 const HANDOVER_DELAY: Duration = Duration::from_secs(1);
 /// A leader whose copy has been unwritable for this many grace periods hands the shard to any
-/// successor, or else fails the waiting requests. The copy is reported as faulty after the first,
+/// transferee, or else fails the waiting requests. The copy is reported as faulty after the first,
 /// which leaves the second for a move to the preferred owner.
 const UNWRITABLE_GRACE_PERIODS: u32 = 2;
 /// A caretaker waits for this many grace periods between attempts to hand its shard over.
@@ -87,8 +87,8 @@ impl Handover {
     /// An impaired owner tries again as soon as a transfer has failed, and starts no write in between.
     ///
     /// The second case waits an extra grace period so that the fault is reported first. Until the
-    /// configuration prefers another owner, the successor would transfer leadership straight back.
-    pub(super) fn choose_successor(
+    /// configuration prefers another owner, the transferee would transfer leadership straight back.
+    pub(super) fn choose_transferee(
         &mut self,
         raft: &Raft,
         env: &Environment,
@@ -122,19 +122,19 @@ impl Handover {
             Some(node) if node != me && raft.is_caught_up(now, node) => Some(node),
             _ if now < self.lead_until => None,
             _ if self.is_unwritable_for(now, grace_period * UNWRITABLE_GRACE_PERIODS) => {
-                raft.best_successor(now, |_| true)
+                raft.best_transferee(now, |_| true)
             }
             _ => None,
         }
     }
 
-    /// Transfers leadership to `successor`. If the owner `is_busy` and can still write, it finishes
+    /// Transfers leadership to `transferee`. If the owner `is_busy` and can still write, it finishes
     /// its work first, and no new interactive transaction begins.
     pub(super) fn transfer(
         &mut self,
         raft: &mut Raft,
         env: &Environment,
-        successor: NodeId,
+        transferee: NodeId,
         is_busy: bool,
     ) {
         let (now, grace_period) = (env.now, env.limits.grace_period);
@@ -142,7 +142,7 @@ impl Handover {
             self.transfer_pending = true;
             return;
         }
-        // A successor with an outdated configuration hands the shard back. A caretaker soon tries
+        // A transferee with an outdated configuration hands the shard back. A caretaker soon tries
         // again, because it refuses inserts.
         let is_caretaker = env.policy.static_owner.is_some();
         self.next_transfer = now
@@ -152,7 +152,7 @@ impl Handover {
                 TRANSFER_RETRY_INTERVAL
             };
         // If this fails, the replica keeps leading.
-        let _ = raft.transfer(now, successor);
+        let _ = raft.transfer(now, transferee);
     }
 
     /// The error for waiting requests if this leader's copy is unusable and no peer could take

@@ -1417,7 +1417,7 @@ impl Shard {
     }
 
     fn transfer_ownership_if_needed(&mut self) {
-        let Some(successor) = self.handover.choose_successor(&self.raft, &self.env, &self.copy)
+        let Some(successor) = self.handover.choose_transferee(&self.raft, &self.env, &self.copy)
         else {
             return;
         };

@@ -74,7 +74,7 @@ impl History {
     /// The times of the first snapshot and of the last sign of activity.
     fn lifetime(&self) -> Option<(WallTime, WallTime)> {
         let snapshots = self.catalog.snapshots.iter().map(|snapshot| snapshot.taken.time);
-        let segments = self.catalog.segments.iter().map(|segment| segment.sealed);
+        let segments = self.catalog.segments.iter().map(|segment| segment.closed);
         let marks = self.watermarks.iter().map(|mark| mark.time);
         snapshots.clone().next().zip(snapshots.chain(segments).chain(marks).max())
     }

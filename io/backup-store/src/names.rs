@@ -37,7 +37,7 @@ fn compact_time(time: WallTime) -> String {
     format_time(time).replace(['-', ':'], "")
 }
 
-/// The folder for the segments that were sealed in the same hour as `uptime`. Sorts by uptime.
+/// The folder for the segments that were closed in the same hour as `uptime`. Sorts by uptime.
 pub(super) fn hour_folder(uptime: Uptime) -> String {
     format!("{:06}", uptime.since(Uptime(0)).as_secs() / 3600)
 }
@@ -111,7 +111,7 @@ pub(super) fn parse_origin_file(file: &str) -> Option<(ClusterId, WallTime)> {
 pub(super) fn segment_file(name: SegmentName) -> String {
     let SegmentName { first, last: Position { index, term }, uptime: Uptime(uptime), .. } = name;
     let first_committed = name.first_committed.map_or_else(|| NO_TIME.to_owned(), compact_time);
-    let times = [first_committed, compact_time(name.committed), compact_time(name.sealed)];
+    let times = [first_committed, compact_time(name.committed), compact_time(name.closed)];
     let (times, restore) =
         (times.join("-"), if name.ends_with_restore { RESTORE_SUFFIX } else { "" });
     format!("{:020}-{:020}-{term}-{uptime}-{times}{restore}{SEGMENT_SUFFIX}", first.0, index.0)
@@ -120,7 +120,7 @@ pub(super) fn segment_file(name: SegmentName) -> String {
 pub(super) fn parse_segment_file(file: &str) -> Option<SegmentName> {
     let stem = file.strip_suffix(SEGMENT_SUFFIX)?;
     let before_restore = stem.strip_suffix(RESTORE_SUFFIX);
-    let [first, last, term, uptime, first_committed, committed, sealed] =
+    let [first, last, term, uptime, first_committed, committed, closed] =
         fields(before_restore.unwrap_or(stem))?;
     Some(SegmentName {
         first: Index(first.parse().ok()?),
@@ -130,7 +130,7 @@ pub(super) fn parse_segment_file(file: &str) -> Option<SegmentName> {
             time => Some(parse_time(time)?),
         },
         committed: parse_time(committed)?,
-        sealed: parse_time(sealed)?,
+        closed: parse_time(closed)?,
         uptime: Uptime(uptime.parse().ok()?),
         ends_with_restore: before_restore.is_some(),
     })
@@ -177,7 +177,7 @@ mod tests {
                 first_committed,
                 uptime,
                 committed,
-                sealed: time,
+                closed: time,
                 ends_with_restore,
             };
             assert_eq!(parse_segment_file(&segment_file(name)), Some(name));

@@ -217,7 +217,7 @@ impl BackupReader {
         })?;
         drop(engine);
         let file = dir.join(FILE);
-        // Adopting seals every page, which would hide damage.
+        // Adopting checksums every page, which would hide damage.
         checkpoint_all(&file).and_then(|_| verify_file(&file))?;
         Ok((file, point))
     }

@@ -26,7 +26,7 @@ pub(super) const SNAPSHOTS: &str = "snapshots";
 pub(super) const LOG: &str = "log";
 /// Appended to the name of an encrypted snapshot for the object with its hash.
 const HASH_SUFFIX: &str = ".blake3";
-/// How long before a snapshot the segments that follow it may have been sealed, by the uptime of
+/// How long before a snapshot the segments that follow it may have been closed, by the uptime of
 /// another owner. Missing one only causes its entries to be uploaded again.
 const LISTING_MARGIN_MICROS: u64 = 600_000_000;
 

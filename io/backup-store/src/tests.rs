@@ -110,7 +110,7 @@ impl Fixture {
         let entries = vec![Entry { index, term, payload }];
         self.call(BackupOp::PutSegment(
             timeline(1, 1),
-            Segment { after, sealed: wall_clock(), uptime: Uptime(0), entries },
+            Segment { after, closed: wall_clock(), uptime: Uptime(0), entries },
         ));
     }
 
@@ -313,7 +313,7 @@ fn names_rule_out_the_points_in_a_gap_and_after_a_restore_without_a_snapshot() {
         last: at(last),
         first_committed: Some(WallTime(first)),
         committed: WallTime(last),
-        sealed: WallTime(last),
+        closed: WallTime(last),
         uptime: Uptime(last),
         ends_with_restore,
     };

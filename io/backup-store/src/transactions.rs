@@ -95,10 +95,10 @@ impl BackupReader {
         for range in ranges {
             let mut chain = history.catalog.chain(range.start.at.index);
             let is_needed =
-                |it: &SegmentName| it.first_committed.unwrap_or(it.sealed) <= *period.end();
+                |it: &SegmentName| it.first_committed.unwrap_or(it.closed) <= *period.end();
             // The segment after those may begin with a commit whose clocks have disagreed.
             chain.truncate(chain.iter().rposition(is_needed).map_or(1, |last| last + 2));
-            let is_before = |it: &SegmentName| it.sealed.max(it.committed) < *period.start();
+            let is_before = |it: &SegmentName| it.closed.max(it.committed) < *period.start();
             let mut summarizer = Summarizer::default();
             self.scan(history, (range.start.at.index, chain), is_before, |step| {
                 let is_listed = period.contains(&step.time);
@@ -217,7 +217,7 @@ impl BackupReader {
                     Payload::Data(data) => (commit_time(data), authors(data)),
                     _ => (None, Vec::new()),
                 };
-                let time = time.map_or(segment.sealed, |stamp| stamp.time);
+                let time = time.map_or(segment.closed, |stamp| stamp.time);
                 if visit(Step { at, time, authors, entry: decoded })?.is_break() {
                     return Ok(());
                 }

@@ -51,7 +51,7 @@ fn records(chunks: &[Vec<u8>]) {
         unreachable!("a valid proof is accepted")
     };
     let Ok(theirs) = proving.finish(&answer) else { unreachable!("a valid answer is accepted") };
-    let mut writer = FrameWriter::new(theirs.session.sealer);
+    let mut writer = FrameWriter::new(theirs.session.encryptor);
     let mut reader = FrameReader::new(ours.session.opener);
     let Some((genuine, rest)) = chunks.split_first() else { return };
     if writer.push(genuine).and_then(|()| writer.flush()).is_err() {

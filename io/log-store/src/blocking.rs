@@ -39,6 +39,6 @@ impl BlockingStore {
     /// # Errors
     /// The final sync has failed. All appended operations are durable nevertheless.
     pub fn close(mut self) -> Result<(), StoreError> {
-        self.0.sync_seal()
+        self.0.sync_trailer()
     }
 }

@@ -83,7 +83,7 @@ pub(super) fn plan(
             freed >= options.checkpoint_bytes_min && cost <= freed / ROUTINE_COST_DIVISOR
         }
         Purpose::Repair => true,
-        // The new segment has headers, manifests and a seal, and is allocated in steps.
+        // The new segment has headers, manifests and a trailer, and is allocated in steps.
         Purpose::Reclaim(_) => {
             freed > options.allocation(FIRST_FRAME + cost + cost / OVERHEAD_DIVISOR + 2 * BLOCK)
         }

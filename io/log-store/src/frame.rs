@@ -16,7 +16,7 @@
 //!  12 flags   1 = checkpoint           8 crc32c and size of the payload
 //!  16 segment number                  16 crc32c and size of the manifest
 //!  24 salt                            24 crc32c and size of the mirror
-//!  32 number of the first frame       32 flags   1 seal, 2 continues
+//!  32 number of the first frame       32 flags   1 trailer, 2 continues
 //!  40 count of initial frames         40 segment number
 //!  48 salt of the previous segment    48 offset in the segment
 //!  56 initial file size               56 frame number
@@ -39,7 +39,7 @@ const FRAME_MAGIC: [u8; 4] = *b"QFR1";
 const FRAME_HEADER_BYTES: usize = 72;
 
 const FLAG_CHECKPOINT: u32 = 1;
-const FLAG_SEAL: u64 = 1;
+const FLAG_TRAILER: u64 = 1;
 const FLAG_CONTINUES: u64 = 2;
 
 /// The header of a segment, which is stored in each of its first two blocks.
@@ -188,7 +188,7 @@ impl FrameHeader {
         let payload = part(payload_offset(offset), 8);
         let manifest = part(payload.end(), 16);
         let mirror = part(manifest.end(), 24);
-        let kind = match flags & FLAG_SEAL {
+        let kind = match flags & FLAG_TRAILER {
             0 => FrameKind::Data,
             _ => FrameKind::Seal { continues: flags & FLAG_CONTINUES != 0 },
         };
@@ -222,9 +222,14 @@ pub(super) fn encode_frame(out: &mut Vec<u8>, pos: FramePosition, parts: [&[u8];
     out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
 }
 
-/// Replaces the contents of `out` with a seal.
-pub(super) fn encode_seal(out: &mut Vec<u8>, pos: FramePosition, continues: bool, mirror: &[u8]) {
-    let flags = FLAG_SEAL | if continues { FLAG_CONTINUES } else { 0 };
+/// Replaces the contents of `out` with a trailer.
+pub(super) fn encode_trailer(
+    out: &mut Vec<u8>,
+    pos: FramePosition,
+    continues: bool,
+    mirror: &[u8],
+) {
+    let flags = FLAG_TRAILER | if continues { FLAG_CONTINUES } else { 0 };
     encode(out, pos, flags, [&[], &[], mirror]);
 }
 

@@ -47,12 +47,12 @@
 //!    after it and all earlier frames are synced.
 //! 3. The segment's own header, for its *initial frames* (a checkpoint or a rewritten frame). They
 //!    are synced before the segment gets its final name.
-//! 4. A **seal**, which is an empty frame at the position of the next one. It is written to the
+//! 4. A **trailer**, which is an empty frame at the position of the next one. It is written to the
 //!    page cache after each sync and before the completions, and is synced when the store is
 //!    closed. The next frame overwrites it.
 //!
 //! An unreadable frame without proof is treated as torn. One case is undecidable: the last frame is
-//! unreadable, *and* its seal is unreadable too or was not written back before a power failure. The
+//! unreadable, *and* its trailer is unreadable too or was not written back before a power failure. The
 //! same applies if the last few frames are lost together with everything after them, as when the
 //! newest segment is truncated (truncation below its initial size is detected through its header).
 //! Ruling this out would require a second sync for every frame. A frame that has a valid checksum
@@ -62,7 +62,7 @@
 //!
 //! A frame's **manifest** holds everything except the data of shards' entries: hard states, the
 //! index, term and location of each entry, memberships, snapshots and the configuration log. The
-//! next frame or the seal repeats it, in other blocks and usually within its padding. Segment
+//! next frame or the trailer repeats it, in other blocks and usually within its padding. Segment
 //! headers are stored twice too. So one corrupt block destroys at most the data of some entries,
 //! and recovery still knows exactly what the node has promised. It reports those entries as
 //! [`quorate_raft::storage::RecoveredLog::lost`], and writes a checkpoint that replaces the corrupt segment.
@@ -76,7 +76,7 @@
 //!
 //! Each frame records its segment's random salt and its own offset, so neither a stale block nor a
 //! copy of the log inside user data is mistaken for a frame. Segments are numbered, each records
-//! the salt of its predecessor, and each ends with a seal saying that it has a successor. This
+//! the salt of its predecessor, and each ends with a trailer saying that it has a successor. This
 //! detects a missing, substituted or reordered segment, even the newest.
 //!
 //! A read error (EIO) may be a bad sector or a transient loss of the path to the disk, so the read
@@ -86,7 +86,7 @@
 //!
 //! # Recovery
 //!
-//! Every open starts a new segment. Old segments are never written again, except for the seal that
+//! Every open starts a new segment. Old segments are never written again, except for the trailer that
 //! marks a successor.
 //!
 //! If the last frame is readable but has no proof, it is **rewritten** into the new segment and

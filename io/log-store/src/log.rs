@@ -15,7 +15,7 @@ use super::checkpoint::{CheckpointPlan, Purpose};
 use super::error::{StoreError, check_format};
 use super::finding::CorruptionFinding;
 use super::frame::{
-    FIRST_FRAME, SegmentHeader, encode_frame, encode_seal, frame_bytes, payload_offset,
+    FIRST_FRAME, SegmentHeader, encode_frame, encode_trailer, frame_bytes, payload_offset,
 };
 use super::fs::FileSystem;
 use super::item::{Batch, Change};
@@ -36,7 +36,7 @@ struct ActiveSegment {
 }
 
 impl ActiveSegment {
-    /// The offset that would follow the seal of `batch`.
+    /// The offset that would follow the trailer of `batch`.
     fn end_after(&self, batch: &Batch, manifest: &[u8]) -> u64 {
         let frame = frame_bytes(batch.bytes.len() + manifest.len() + self.tail.manifest.len());
         self.tail.offset + frame + frame_bytes(manifest.len())
@@ -57,10 +57,10 @@ impl ActiveSegment {
         Ok(PayloadLocation { segment: pos.segment, offset: payload_offset(pos.offset) })
     }
 
-    /// Writes a seal after the last frame, without a sync.
-    fn write_seal(&mut self, continues: bool) -> Result<(), StoreError> {
+    /// Writes a trailer after the last frame, without a sync.
+    fn write_trailer(&mut self, continues: bool) -> Result<(), StoreError> {
         let Tail { header, offset, number, manifest } = &self.tail;
-        encode_seal(&mut self.buffer, header.position(*offset, *number), continues, manifest);
+        encode_trailer(&mut self.buffer, header.position(*offset, *number), continues, manifest);
         self.segment.write(&self.buffer, *offset)
     }
 }
@@ -214,7 +214,7 @@ impl SegmentedLog {
         Arc::clone(&self.shared)
     }
 
-    /// Writes `group` as one frame, with one sync, and seals it. The first error poisons the log,
+    /// Writes `group` as one frame, with one sync, and adds its trailer. The first error poisons the log,
     /// because the contents on disk are unknown after a failed sync.
     pub(super) fn append(&mut self, group: &Batch) -> Result<(), StoreError> {
         if let Some(earlier) = &self.poisoned_by {
@@ -228,8 +228,8 @@ impl SegmentedLog {
         self.poisoned_by.get_or_insert_with(|| Arc::new(reason.clone()));
     }
 
-    /// Makes the last seal durable. Until then, a power failure leaves the last frame unproven.
-    pub(super) fn sync_seal(&mut self) -> Result<(), StoreError> {
+    /// Makes the last trailer durable. Until then, a power failure leaves the last frame unproven.
+    pub(super) fn sync_trailer(&mut self) -> Result<(), StoreError> {
         if self.poisoned_by.is_some() {
             return Ok(());
         }
@@ -288,9 +288,9 @@ impl SegmentedLog {
         let Tail { offset, manifest, .. } = &self.active.tail;
         assert_eq!(offset + frame_bytes(manifest.len()), end, "the frame has the predicted size");
         self.active.segment.sync()?;
-        // The seal precedes the completion, so a killed process leaves no acknowledged frame
+        // The trailer precedes the completion, so a killed process leaves no acknowledged frame
         // unproven. It goes only to the page cache.
-        self.active.write_seal(false)?;
+        self.active.write_trailer(false)?;
         if let Some(new) = group.identity() {
             identity::write(&*self.fs, &self.dir, new)?;
         }
@@ -387,7 +387,7 @@ impl NewSegment {
         active.segment.write(&header.encode(), 0)?;
         active.segment.size = tail.offset;
         active.segment.extend(header.size)?;
-        active.write_seal(false)?;
+        active.write_trailer(false)?;
         active.segment.sync()?;
         let path = segment::segment_path(dir, header.number);
         fs.rename(&active.segment.path, &path).map_err(StoreError::io("rename", &path))?;
@@ -435,12 +435,12 @@ fn recover_identity(
     Ok(state.identity.insert(spare).node)
 }
 
-/// Seals a segment at `tail`, recording that a later segment exists. The loss of that segment is
+/// Writes a trailer at the `tail` of a segment, recording that a later segment exists. The loss of that segment is
 /// then detected.
 fn mark_continued(fs: &dyn FileSystem, dir: &Path, tail: Tail) -> Result<(), StoreError> {
     let segment = segment::open(fs, dir, tail.header.number, true)?;
     let mut ended = ActiveSegment { segment, tail, buffer: Vec::new() };
-    ended.write_seal(true)?;
+    ended.write_trailer(true)?;
     ended.segment.sync()
 }
 

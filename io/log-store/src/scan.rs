@@ -22,7 +22,7 @@ pub(super) struct UnprovenFrame {
     pub(super) base: PayloadLocation,
 }
 
-/// The end of a segment's synced frames, where its seal belongs.
+/// The end of a segment's synced frames, where its trailer belongs.
 #[derive(Clone, Debug)]
 pub(super) struct Tail {
     pub(super) header: SegmentHeader,
@@ -30,7 +30,7 @@ pub(super) struct Tail {
     pub(super) offset: u64,
     /// The frame number that follows the last frame.
     pub(super) number: u64,
-    /// The manifest of the last frame, which the next frame or seal mirrors.
+    /// The manifest of the last frame, which the next frame or trailer mirrors.
     pub(super) manifest: Vec<u8>,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct ScanResult {
     pub(super) unproven: Option<UnprovenFrame>,
     /// `None` if the newest segment has no readable header.
     pub(super) tail: Option<Tail>,
-    /// Older segments that lack an intact seal marking a successor.
+    /// Older segments that lack an intact trailer marking a successor.
     pub(super) unmarked: Vec<Tail>,
     /// The location of the first frame that was presumably written by a newer release.
     pub(super) newer_release_at: Option<(PathBuf, u64)>,
@@ -302,17 +302,18 @@ impl<'a> Scanner<'a> {
             tail = next;
         }
         self.next_frame = tail.number;
-        let seal = content.frame_at(tail.offset, tail.number).filter(|f| f.kind != FrameKind::Data);
+        let trailer =
+            content.frame_at(tail.offset, tail.number).filter(|f| f.kind != FrameKind::Data);
         // Only the newest segment needs this check, because the others have a known frame count.
         // Record the loss after applying the frames: an identity among them may not have been the
         // latest.
-        if newest && seal.is_none() && length < header.size {
+        if newest && trailer.is_none() && length < header.size {
             self.unproven = None;
             self.record_loss(&segment.path, length, "segment is truncated");
         }
-        let is_marked = seal.is_some_and(|seal| {
-            seal.kind == FrameKind::Seal { continues: true }
-                && seal.mirror.read(&content.data.bytes).is_some()
+        let is_marked = trailer.is_some_and(|trailer| {
+            trailer.kind == FrameKind::Seal { continues: true }
+                && trailer.mirror.read(&content.data.bytes).is_some()
         });
         if end == Some(tail.number) && !is_marked {
             self.unmarked.push(tail.clone());
@@ -464,7 +465,7 @@ impl LoadedSegment {
         block.and_then(SegmentHeader::decode) == Some(self.header)
     }
 
-    /// Returns the header at `offset`, if it is that of frame `number` or of a seal in its place.
+    /// Returns the header at `offset`, if it is that of frame `number` or of a trailer in its place.
     fn frame_at(&self, offset: u64, number: u64) -> Option<FrameHeader> {
         let found = FrameHeader::decode(&self.header, &self.data.bytes, offset);
         found.filter(|frame| frame.number == number)
@@ -480,7 +481,7 @@ impl LoadedSegment {
             return Some(RecoveredFrame { manifest, header, next: frame.next_offset() });
         }
         let next = self.find_later_frame(offset + BLOCK, number)?;
-        // A seal that follows a lost frame has nothing to mirror.
+        // A trailer that follows a lost frame has nothing to mirror.
         let manifest = next.mirror.read(bytes).filter(|mirror| !mirror.is_empty())?;
         let recovered = RecoveredFrame { manifest, header: None, next: next.offset };
         (next.number == number + 1).then_some(recovered)

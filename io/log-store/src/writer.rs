@@ -120,7 +120,7 @@ impl Writer {
         self.shared.lock().batches.len()
     }
 
-    /// Writes the queued batches, seals the log, and joins the thread.
+    /// Writes the queued batches, syncs the last trailer, and joins the thread.
     pub(super) fn close(&mut self) {
         self.shared.lock().closing = true;
         self.shared.work_available.notify_one();
@@ -196,7 +196,7 @@ fn run(shared: &WriterQueue, mut log: SegmentedLog, mut complete: impl FnMut(Com
         let Some(group) = shared.next_group(&mut spin_wait) else { break };
         write_group(&mut log, group, &mut merged, &mut complete);
     }
-    if let Err(error) = log.sync_seal() {
+    if let Err(error) = log.sync_trailer() {
         tracing::error!(%error, "cannot close the log store cleanly");
     }
 }

@@ -10,7 +10,7 @@ use quorate_cluster::wire::PACKET_BYTES_MAX;
 use thiserror::Error;
 
 use super::handshake::session::{
-    Opener, PLAIN_BYTES_MAX, RECORD_BYTES_MAX, Sealer, SessionError, TAG_BYTES,
+    Decryptor, Encryptor, PLAIN_BYTES_MAX, RECORD_BYTES_MAX, SessionError, TAG_BYTES,
 };
 
 /// Size of a record's length prefix in bytes.
@@ -42,7 +42,7 @@ pub enum FrameError {
 
 /// Encodes outgoing packets as encrypted records.
 pub struct FrameWriter {
-    sealer: Sealer,
+    encryptor: Encryptor,
     /// Plaintext that does not fill a record yet.
     plain: Vec<u8>,
     /// Encrypted records that are ready to be written.
@@ -52,8 +52,8 @@ pub struct FrameWriter {
 impl FrameWriter {
     /// Creates the writer for the outgoing direction of a link.
     #[must_use]
-    pub fn new(sealer: Sealer) -> Self {
-        Self { sealer, plain: Vec::new(), out: Vec::new() }
+    pub fn new(encryptor: Encryptor) -> Self {
+        Self { encryptor, plain: Vec::new(), out: Vec::new() }
     }
 
     /// Appends a packet. Full records are encrypted immediately. The remainder is buffered until it
@@ -78,7 +78,7 @@ impl FrameWriter {
                 && let Some((record, rest)) = bytes.split_at_checked(PLAIN_BYTES_MAX)
             {
                 // Encrypt a full record directly from the input, without copying it to the buffer.
-                self.seal(record)?;
+                self.encrypt(record)?;
                 bytes = rest;
                 continue;
             }
@@ -103,24 +103,26 @@ impl FrameWriter {
             return Ok(());
         }
         let mut plain = std::mem::take(&mut self.plain);
-        let sealed = self.seal(&plain);
+        let encrypted = self.encrypt(&plain);
         plain.clear();
         self.plain = plain;
-        sealed
+        encrypted
     }
 
-    fn seal(&mut self, plain: &[u8]) -> Result<(), FrameError> {
-        let sealed_len = plain.len() + TAG_BYTES;
-        let Ok(length) = u16::try_from(sealed_len) else {
-            unreachable!("record of {sealed_len} bytes exceeds the maximum of {RECORD_BYTES_MAX}")
+    fn encrypt(&mut self, plain: &[u8]) -> Result<(), FrameError> {
+        let encrypted_len = plain.len() + TAG_BYTES;
+        let Ok(length) = u16::try_from(encrypted_len) else {
+            unreachable!(
+                "record of {encrypted_len} bytes exceeds the maximum of {RECORD_BYTES_MAX}"
+            )
         };
         self.out.extend_from_slice(&length.to_be_bytes());
-        Ok(self.sealer.seal(plain, &mut self.out)?)
+        Ok(self.encryptor.encrypt(plain, &mut self.out)?)
     }
 
     /// Returns the encrypted records produced so far.
     #[must_use]
-    pub fn sealed(&self) -> &[u8] {
+    pub fn encrypted(&self) -> &[u8] {
         &self.out
     }
 
@@ -141,23 +143,23 @@ impl FrameWriter {
 
 /// Decodes incoming encrypted records into packets.
 pub struct FrameReader {
-    opener: Opener,
+    decryptor: Decryptor,
     /// Received ciphertext. Holds less than one record once all packets have been taken.
-    sealed: BytesMut,
+    encrypted: BytesMut,
     packets: PacketReader,
 }
 
 impl FrameReader {
     /// Creates the reader for the incoming direction of a link.
     #[must_use]
-    pub fn new(opener: Opener) -> Self {
-        Self { opener, sealed: BytesMut::new(), packets: PacketReader::default() }
+    pub fn new(decryptor: Decryptor) -> Self {
+        Self { decryptor, encrypted: BytesMut::new(), packets: PacketReader::default() }
     }
 
     /// Returns the buffer to append received bytes to. Take all complete packets before appending
     /// more.
     pub fn buffer(&mut self) -> &mut BytesMut {
-        &mut self.sealed
+        &mut self.encrypted
     }
 
     /// Returns the next complete packet, if any.
@@ -176,7 +178,7 @@ impl FrameReader {
     }
 
     fn open_record(&mut self) -> Result<bool, FrameError> {
-        let Some(header) = self.sealed.first_chunk::<RECORD_HEADER_BYTES>() else {
+        let Some(header) = self.encrypted.first_chunk::<RECORD_HEADER_BYTES>() else {
             return Ok(false);
         };
         let length = usize::from(u16::from_be_bytes(*header));
@@ -184,14 +186,14 @@ impl FrameReader {
         if length <= TAG_BYTES {
             return Err(FrameError::RecordTooShort { bytes: length });
         }
-        let Some(record) = self.sealed.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length)
+        let Some(record) = self.encrypted.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length)
         else {
             return Ok(false);
         };
-        let opener = &mut self.opener;
+        let decryptor = &mut self.decryptor;
         // Providing space for the whole record, including its tag, allows decrypting in place.
-        self.packets.fill(length, |plain| opener.open(record, plain))?;
-        self.sealed.advance(RECORD_HEADER_BYTES + length);
+        self.packets.fill(length, |plain| decryptor.open(record, plain))?;
+        self.encrypted.advance(RECORD_HEADER_BYTES + length);
         Ok(true)
     }
 
@@ -199,7 +201,7 @@ impl FrameReader {
     /// records.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
-        self.sealed.len() + self.packets.buffered_bytes()
+        self.encrypted.len() + self.packets.buffered_bytes()
     }
 }
 

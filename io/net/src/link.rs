@@ -56,8 +56,8 @@ pub(crate) async fn run(
     let LinkParts { link, peer, queue, outbox, traffic, mut abort } = parts;
     let (mut read_half, write_half) = stream.into_split();
     let mut writing =
-        tokio::spawn(outbox.write(write_half, FrameWriter::new(session.sealer), queue));
-    let reader = FrameReader::new(session.opener);
+        tokio::spawn(outbox.write(write_half, FrameWriter::new(session.encryptor), queue));
+    let reader = FrameReader::new(session.decryptor);
     let end = tokio::select! {
         biased;
         aborted = &mut abort => match aborted {

@@ -46,7 +46,7 @@ struct LinkWriter {
     socket: Arc<OwnedWriteHalf>,
     frames: FrameWriter,
     queue: WriteQueue,
-    /// The batch that is sealed in `frames`.
+    /// The batch that is encrypted in `frames`.
     batch: Option<Batch>,
     /// An error of a direct write, for the task to report.
     error: Option<CloseReason>,
@@ -57,7 +57,7 @@ struct Batch {
     packets: usize,
     bytes: usize,
     tally: BatchTally,
-    /// The number of sealed bytes that the socket has accepted.
+    /// The number of encrypted bytes that the socket has accepted.
     written: usize,
 }
 
@@ -130,10 +130,10 @@ impl LinkWriter {
             return Err(error);
         }
         if self.batch.is_none() {
-            self.batch = self.seal_batch()?;
+            self.batch = self.encrypt_batch()?;
         }
         if let Some(batch) = &mut self.batch {
-            match self.socket.try_write(&self.frames.sealed()[batch.written..]) {
+            match self.socket.try_write(&self.frames.encrypted()[batch.written..]) {
                 Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
                 Ok(written) => batch.written += written,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -142,7 +142,7 @@ impl LinkWriter {
                 Err(error) => return Err(error.into()),
             }
             self.queue.record_progress();
-            if batch.written < self.frames.sealed().len() {
+            if batch.written < self.frames.encrypted().len() {
                 return Ok(Progress::Pending);
             }
             self.queue.record_written(batch.packets, batch.bytes, &batch.tally);
@@ -159,9 +159,9 @@ impl LinkWriter {
         })
     }
 
-    fn seal_batch(&mut self) -> Result<Option<Batch>, CloseReason> {
+    fn encrypt_batch(&mut self) -> Result<Option<Batch>, CloseReason> {
         let mut batch = Batch::default();
-        while self.frames.sealed().len() < BATCH_BYTES
+        while self.frames.encrypted().len() < BATCH_BYTES
             && let Some(packet) = self.queue.try_next()
         {
             if batch.packets == 0 {

@@ -42,7 +42,7 @@ pub fn open_plain(path: impl AsRef<Path>) -> Connection {
 }
 
 /// Like [`open_plain`], but the pages that it changes get valid checksums.
-pub fn open_sealing(path: &Path) -> Connection {
+pub fn open_checksumming(path: &Path) -> Connection {
     crate::files::open::connect_with_checksums(path, rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE)
         .unwrap()
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use quorate_node::Cause;
 use quorate_node::configuration::{Configuration, CopyStatus, ServerStatus, ShardRef};
 use quorate_node::raft::VoterSet;
-use quorate_node::{LogId, NodeId, Standing, State};
+use quorate_node::{LogId, NodeId, Soundness, State};
 
 use super::{Observation, RunningServer, gaps};
 use crate::checks::Ledger;
@@ -201,11 +201,11 @@ fn check_shard(
             continue;
         }
         let status = shard.shard.copies.get(&server.id());
-        let standing = directory.durable.logs.get(&log).map(|it| it.trust.standing);
-        let state = (status, standing, directory.has_intact_copy(log));
+        let soundness = directory.durable.logs.get(&log).map(|it| it.trust.soundness);
+        let state = (status, soundness, directory.has_intact_copy(log));
         require!(
-            state == (is_placed.then_some(&CopyStatus::Online), Some(Standing::Sound), Some(true)),
-            "the copy of {log:?} on host {host} has the status, standing and integrity {state:?}"
+            state == (is_placed.then_some(&CopyStatus::Online), Some(Soundness::Sound), Some(true)),
+            "the copy of {log:?} on host {host} has the status, soundness and integrity {state:?}"
         );
         let (actual, expected) = (directory.live_copy(log), &ledger.content.last);
         require!(

@@ -3,7 +3,7 @@
 
 use quorate_node::configuration::{Absorption, ShardRef};
 use quorate_node::{Blocked, Cause, Condition, ShardName, StuckShard, Subject};
-use quorate_node::{ClusterId, Standing};
+use quorate_node::{ClusterId, Soundness};
 
 use super::electability::can_elect;
 use super::{Observation, RunningServer};
@@ -143,10 +143,10 @@ fn check_advice(
     let step = advice.split(". ").find(|step| step.contains("quorate backup")).unwrap_or_default();
     let log = shard.shard.log;
     let disputed = servers.iter().filter(|it| {
-        let standing = it.directory.durable.logs.get(&log).map(|it| it.trust.standing);
+        let soundness = it.directory.durable.logs.get(&log).map(|it| it.trust.soundness);
         it.cluster() == server.cluster()
             && shard.shard.copies.contains_key(&it.id())
-            && standing == Some(Standing::Disputed)
+            && soundness == Some(Soundness::Disputed)
             && it.directory.has_intact_copy(log) == Some(true)
             && !it.directory.has_corrupt_logs()
     });

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_node::ShardName;
 use quorate_node::configuration::{Configuration, Role, ServerStatus, ShardRef};
 use quorate_node::raft::{Membership, VoterSet};
-use quorate_node::{Command, ConfigVersion, LogId, NodeId, Standing};
+use quorate_node::{Command, ConfigVersion, LogId, NodeId, Soundness};
 
 use super::follow_up::lift_restriction;
 use super::{Probe, World};
@@ -217,7 +217,10 @@ impl World {
     pub(super) fn accept_disputes(&mut self) {
         for log in self.allowance.disputable.clone() {
             let is_disputed = |it: &Directory| {
-                it.durable.logs.get(&log).is_some_and(|it| it.trust.standing == Standing::Disputed)
+                it.durable
+                    .logs
+                    .get(&log)
+                    .is_some_and(|it| it.trust.soundness == Soundness::Disputed)
             };
             let mut ledgers =
                 self.checks.ledgers().iter().filter_map(|it| self.checks.shard(it.cluster, log));

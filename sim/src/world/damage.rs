@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_node::engine::memory::MemoryEngine;
 use quorate_node::shard::ShardLimits;
 use quorate_node::sql::Reply;
-use quorate_node::{CopyTrust, Generation, LogId, Node, NodeId, Standing};
+use quorate_node::{CopyTrust, Generation, LogId, Node, NodeId, Soundness};
 
 use super::World;
 use super::budget::Loss;
@@ -156,11 +156,11 @@ impl World {
         let Some(directory) = self.hosts[host].dir.map(|dir| self.disks.get(dir)) else {
             return Ok(());
         };
-        let standing = directory.durable.logs.get(&log).map(|stored| stored.trust.standing);
+        let soundness = directory.durable.logs.get(&log).map(|stored| stored.trust.soundness);
         let is_trusted =
-            standing.is_none_or(|it| it == Standing::Sound) || !directory.pending.is_empty();
+            soundness.is_none_or(|it| it == Soundness::Sound) || !directory.pending.is_empty();
         ensure(is_trusted, "distrusted-copy-used", || {
-            format!("host {host} runs statements on its copy of {log:?}, which is {standing:?}")
+            format!("host {host} runs statements on its copy of {log:?}, which is {soundness:?}")
         })
     }
 
@@ -171,10 +171,10 @@ impl World {
         (log, generation): (LogId, Generation),
         trust: CopyTrust,
     ) -> CheckResult {
-        match trust.standing {
-            Standing::Outvoted => return self.check_outvoted(host, dir, log),
-            Standing::Released => return self.check_release((host, dir), log),
-            Standing::Sound | Standing::Disputed => {}
+        match trust.soundness {
+            Soundness::Outvoted => return self.check_outvoted(host, dir, log),
+            Soundness::Released => return self.check_release((host, dir), log),
+            Soundness::Sound | Soundness::Disputed => {}
         }
         let directory = self.disks.get(dir);
         if !self.has_damaged_values()

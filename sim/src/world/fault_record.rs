@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_node::configuration::{Configuration, CopyStatus};
-use quorate_node::{Command, LogId, NodeId, Standing};
+use quorate_node::{Command, LogId, NodeId, Soundness};
 
 use super::World;
 use super::console::Console;
@@ -113,7 +113,8 @@ impl World {
     fn is_damaged(&self, directory: &Directory) -> bool {
         let is_bad = |(log, stored): (&_, &quorate_node::RecoveredLog)| {
             // A damaged value puts the intact copies in doubt too.
-            let is_doubted = stored.trust.standing != Standing::Sound && self.has_damaged_values();
+            let is_doubted =
+                stored.trust.soundness != Soundness::Sound && self.has_damaged_values();
             is_doubted || directory.has_intact_copy(*log) == Some(false)
         };
         self.poison.is_some()

@@ -252,7 +252,7 @@ impl World {
             if let StorageOp::Copy { log, generation, trust } = op {
                 self.check_copy_record((host, dir), (*log, *generation), *trust)?;
                 self.hosts[host].live_generations.insert(*log, *generation);
-                if trust.standing == quorate_node::Standing::Released {
+                if trust.soundness == quorate_node::Soundness::Released {
                     released.insert(*log);
                     self.hosts[host].live_generations.remove(log);
                 }

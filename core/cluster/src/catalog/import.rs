@@ -10,7 +10,7 @@
 //!
 //! * *Only the source decides.* The target cannot know whether the source will dissolve, so it
 //!   never releases a reservation with databases on its own. Only the source does, or an operator
-//!   who drops the name. Only the source's latest request counts ([`ImportAttempt`]), so a delayed
+//!   who drops the name. Only the source's latest request counts ([`ReservationOrder`]), so a delayed
 //!   one changes nothing.
 //! * *The source dissolves with exactly what was reserved.* The dissolution lists the databases and
 //!   is rejected if the configuration differs by then.
@@ -33,8 +33,8 @@ use crate::catalog::database::{rename_in, rename_owner, role_of_name};
 use crate::catalog::placement::lists;
 use crate::catalog::validation::Validation::{self, AlreadyAccepted};
 use crate::configuration::{
-    Absorption, Addresses, Applied, Configuration, DatabaseRules, ImportAttempt, ImportOrigin,
-    ImportReservation, ImportedDatabase, PlacementRule, Rejection, Role, Server, ServerStatus,
+    Absorption, Addresses, Applied, Configuration, DatabaseRules, ImportOrigin, ImportReservation,
+    ImportedDatabase, PlacementRule, Rejection, ReservationOrder, Role, Server, ServerStatus,
     Shard,
 };
 use crate::ids::{ClusterId, DatabaseId, Incarnation, LogId, NodeId};
@@ -245,7 +245,7 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
 pub(crate) fn release(
     config: &mut Configuration,
     cluster: ClusterId,
-    attempt: ImportAttempt,
+    attempt: ReservationOrder,
 ) -> Result<Applied, Rejection> {
     match config.reservations.get(&cluster) {
         Some(old) if old.attempt > attempt => return Err(Rejection::StaleAttempt),

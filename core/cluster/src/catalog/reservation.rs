@@ -8,7 +8,7 @@ use crate::configuration::{DatabaseRules, HostValue};
 use crate::ids::{DatabaseId, LogId, NodeId};
 
 /// Orders the reservation requests of one cluster: the coordinator's term, then its request id.
-pub(crate) type ImportAttempt = (u64, u64);
+pub(crate) type ReservationOrder = (u64, u64);
 
 /// A database to be imported.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct ImportReservation {
     /// The importer's server name.
     pub name: String,
     /// The request that made this reservation.
-    pub attempt: ImportAttempt,
+    pub attempt: ReservationOrder,
     /// The databases, sorted by name, without any that an operator has dropped since.
     pub databases: Vec<ImportedDatabase>,
     /// The host's [restrictions](crate::configuration::HostRules::restrictions) in the source cluster.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Addresses, Configuration, CopyStatus, DatabaseRules, Defaults, HostValue, Impairment,
-    ImportAttempt, ImportReservation, ImportedDatabase, PlacementStep, Registration, Rejection,
+    ImportReservation, ImportedDatabase, PlacementStep, Registration, Rejection, ReservationOrder,
     Role, Server, ServerStatus, ShardRecovery, ShardRules,
 };
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
@@ -173,7 +173,7 @@ pub enum ConfigCommand {
     Reserve { cluster: ClusterId, reservation: Box<ImportReservation> },
     /// Releases the reservation of a `cluster` that will not import, unless it is newer than
     /// `attempt`.
-    Release { cluster: ClusterId, attempt: ImportAttempt },
+    Release { cluster: ClusterId, attempt: ReservationOrder },
     /// Dissolves this empty cluster. Its servers join `into`, at `addresses`, with new ids.
     Dissolve { into: ClusterId, addresses: Vec<SocketAddr> },
     /// Dissolves this single-server cluster, so that its server takes the databases to `into`.

@@ -29,7 +29,7 @@ pub use crate::catalog::database_map::{DatabaseChange, DatabaseMap};
 pub use crate::catalog::loading::Loads;
 pub use crate::catalog::placement::by_count::PlacementStep;
 pub(crate) use crate::catalog::placement::by_count::{Prospects, plan_placement};
-pub(crate) use crate::catalog::reservation::ImportAttempt;
+pub(crate) use crate::catalog::reservation::ReservationOrder;
 pub use crate::catalog::reservation::{ImportReservation, ImportedDatabase};
 pub use crate::catalog::rules::{DatabaseRules, ShardRules};
 pub use crate::catalog::shard_recovery::ShardRecovery;

@@ -349,7 +349,7 @@ impl Cluster {
         let (lifecycle, cx) = &mut self.lend(host);
         lifecycle.merging.coordinate(cx);
         if let Some(successor) =
-            self.coordinator.choose_successor(&self.node.view(), &self.health, &self.requests)
+            self.coordinator.choose_transferee(&self.node.view(), &self.health, &self.requests)
             && let Some(raft) = &mut self.node.raft
         {
             // If this fails, the node remains the coordinator and tries again.

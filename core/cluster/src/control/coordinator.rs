@@ -225,7 +225,7 @@ impl CoordinatorState {
         if due && !is_missed && config.is_auto_removable(node, is_up) {
             return Some(ConfigCommand::Remove { node, reason: RemoveReason::Unreachable });
         }
-        // A server that cannot be removed is still recorded as away, so that a successor can take
+        // A server that cannot be removed is still recorded as away, so that another server can take
         // its name.
         online.then_some(mark_away(node))
     }
@@ -270,7 +270,7 @@ impl CoordinatorState {
         }
         let config = cx.cluster_config?;
         // A server that restarts on an empty disk may be back before the last packets of its former
-        // process have arrived. Test: `late_packets_of_a_server_do_not_make_its_successor_a_namesake`.
+        // process have arrived. Test: `late_packets_of_a_server_do_not_make_its_replacement_a_namesake`.
         let running_after = match holder == cx.id() {
             true => cx.now,
             false => health.running_after(holder)?,
@@ -290,7 +290,7 @@ impl CoordinatorState {
     }
 
     /// If this coordinator is impaired: a healthier voter to hand its role to.
-    pub(super) fn choose_successor(
+    pub(super) fn choose_transferee(
         &mut self,
         cx: &View,
         health: &Health,
@@ -304,16 +304,16 @@ impl CoordinatorState {
         let own = cx.impairment(cx.id()).map_or(Fitness::Slow, |_| health.fitness(cx, cx.id()));
         let raft = cx.raft?;
         let best_with = |fitness: Fitness| {
-            raft.best_successor(cx.now, |node| {
+            raft.best_transferee(cx.now, |node| {
                 health.fitness(cx, node) == fitness && !requests.is_shutting_down(cx, node)
             })
         };
         let mut better =
             [Fitness::Healthy, Fitness::OnProbation].into_iter().filter(|it| *it < own);
-        let successor = better.find_map(best_with)?;
+        let transferee = better.find_map(best_with)?;
         sometimes!(CoordinatorImpaired);
         self.next_transfer = cx.now + cx.options.timings.election_max * TRANSFER_INTERVAL_ELECTIONS;
-        Some(successor)
+        Some(transferee)
     }
 
     /// Updates the entry of a connected server whose recorded status, name, address or zone is

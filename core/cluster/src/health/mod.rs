@@ -17,17 +17,17 @@
 //!    [`Sample`] per server. The server is *slow* if its delay is at least a heartbeat interval and
 //!    four times that of a typical other server. Its [`Score`] (`score.rs`) adds up the time for
 //!    which it is slow, and jumps to the maximum at a repeated crash or loss of a shard
-//!    (`outages.rs`). At 1 s the server is a *suspect*, and its peers stop passing work to it.
+//!    (`outages.rs`). At 1 s the server is *doubted*, and its peers stop passing work to it.
 //! 4. **Verdict.** At 2.5 s, [`Health::verdict`] returns an [`Impairment`], which
 //!    `reconcile_health` in `control/coordinator.rs` commits as `ConfigCommand::SetImpairment`. A
 //!    new coordinator has scores of its own, and so continues where the last one stopped. Without a
 //!    coordinator, no verdict changes. Peers also tell a server its verdict directly, in case it
 //!    cannot receive the log ([`Health::on_peer_verdict`]).
 //! 5. **Probation.** The coordinator lifts the verdict once the server has been measured for the
-//!    whole of [`Impairment::probation`] without being a suspect: 5 s at first, and twice as long
+//!    whole of [`Impairment::probation`] without being doubted: 5 s at first, and twice as long
 //!    after each relapse. A graceful restart lifts it too.
 //! 6. **Effects.** Each node combines verdicts and scores into a [`Fitness`] per server. An
-//!    impaired server hands over the coordinator's role (`choose_successor` in
+//!    impaired server hands over the coordinator's role (`choose_transferee` in
 //!    `control/coordinator.rs`) and its shards (`catalog/shard_ref.rs`, and
 //!    `shards/policy.rs` in `quorate-node`), gets no new copies (`catalog/placement`), and is
 //!    avoided by clients ([`Health::should_be_avoided`]). `quorate-node` also routes requests
@@ -45,7 +45,7 @@
 //!   all share raises that baseline as much as the accusation, and so blames none. Every kind of
 //!   delay that can accuse a server must therefore enter `worst_ms` too. Only repeated crashes
 //!   count without a comparison. Test: `nothing_moves_when_all_servers_are_slow`.
-//! * **Load is not ill health.** Work follows the shards. If it counted, each successor would be
+//! * **Load is not ill health.** Work follows the shards. If it counted, each new owner would be
 //!   impaired in turn. Test: `disk_that_the_server_keeps_busy_is_not_ill_health`.
 //! * **A fault must stay measurable on an idle server.** Otherwise the handover would hide it, the
 //!   probation would end, and the shards would return. The storage probes and the padding of the
@@ -154,10 +154,10 @@ impl Health {
         self.round_trips.values_mut().for_each(|it| it.discount_pause(now));
     }
 
-    /// Records that `successor` has taken a shard over because its `owner` was silent.
-    pub(crate) fn on_replaced(&mut self, cx: &View, owner: NodeId, successor: NodeId) {
-        // Only the successor reports the loss, so that it is counted from one source.
-        self.replaced.extend((successor == cx.id()).then_some(owner));
+    /// Records that `new_owner` has taken a shard over because its `owner` was silent.
+    pub(crate) fn on_replaced(&mut self, cx: &View, owner: NodeId, new_owner: NodeId) {
+        // Only the new owner reports the loss, so that it is counted from one source.
+        self.replaced.extend((new_owner == cx.id()).then_some(owner));
         // Delay the failback at once, or the shard could be handed back before this interval ends.
         // Whether the owner is at fault is decided later, in `update_score`.
         self.scores.entry(owner).and_modify(|score| score.on_replaced(cx.now, false));
@@ -334,9 +334,9 @@ impl Health {
         self.scores.get(&node).map_or(current, |it| it.verdict(cx, current))
     }
 
-    /// Why this node suspects `node`, whether or not there is a verdict.
+    /// Why this node doubts `node`, whether or not there is a verdict.
     pub(crate) fn suspicion(&self, node: NodeId) -> Option<Ailment> {
-        self.scores.get(&node).filter(|score| score.is_suspect()).map(|score| score.ailment)
+        self.scores.get(&node).filter(|score| score.is_doubted()).map(|score| score.ailment)
     }
 
     /// This node's opinion of `node` as a leader.
@@ -346,9 +346,9 @@ impl Health {
     /// one pauses the shard's writes. Hence the conditions on `node != me`.
     pub(crate) fn fitness(&self, cx: &View, node: NodeId) -> Fitness {
         let (me, is_impaired) = (cx.id(), self.impairment(cx, node).is_some());
-        // A healthy owner can wait for its preferred successor to become reachable. One that delays
+        // A healthy owner can wait for its preferred transferee to become reachable. One that delays
         // every write must choose among those that answer now. Test:
-        // `owner_that_needs_an_impaired_peer_does_not_wait_for_an_unreachable_successor`.
+        // `owner_that_needs_an_impaired_peer_does_not_wait_for_an_unreachable_transferee`.
         let is_held_up = || self.impairment(cx, me).is_some() || self.needs_impaired_peer(cx, me);
         if node != me && !cx.peer(node).is_answering && is_held_up() {
             return Fitness::Unreachable;
@@ -364,7 +364,7 @@ impl Health {
         let misses_changes =
             |info: &PeerInfo| info.coordinator.is_none() && info.version < cx.config_version();
         let score = self.scores.get(&node);
-        match (score.is_some_and(Score::is_suspect), is_impaired) {
+        match (score.is_some_and(Score::is_doubted), is_impaired) {
             (true, _) if is_impaired || node != me => Fitness::Slow,
             (_, true) => Fitness::OnProbation,
             _ if node != me && score.is_some_and(Score::delays_failback) => Fitness::OnProbation,

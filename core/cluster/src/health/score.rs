@@ -6,7 +6,7 @@
 //!
 //! | Score | Meaning |
 //! |---|---|
-//! | [`SUSPECT_AT`] | Its peers pass it no more work, and its probation starts again |
+//! | [`DOUBTED_AT`] | Its peers pass it no more work, and its probation starts again |
 //! | [`OUTAGE_SCORE`] | The least score just after one outage |
 //! | [`IMPAIRED_AT`] | The coordinator commits an [`Impairment`] |
 //! | [`SCORE_MAX`] | The limit, which a repeated outage reaches at once |
@@ -33,7 +33,7 @@ const IMPAIRED_AT: Duration = Duration::from_millis(2_500);
 /// above [`IMPAIRED_AT`], so that a coordinator that is elected meanwhile still finds it there.
 const SCORE_MAX: Duration = Duration::from_millis(2_750);
 /// From this score on, a server gets no more work, and its probation starts again.
-const SUSPECT_AT: Duration = Duration::from_secs(1);
+const DOUBTED_AT: Duration = Duration::from_secs(1);
 /// The least score of a server that has stopped answering. It gets no work when it returns, and is
 /// impaired if it soon stops again.
 const OUTAGE_SCORE: Duration = Duration::from_millis(1_250);
@@ -48,8 +48,8 @@ const PROBATION_FACTOR_MAX: u32 = 128;
 /// An impairment that begins later than this after the last is no relapse.
 const RELAPSE_WITHIN: Duration = Duration::from_secs(3_600);
 
-// One outage makes a server a suspect, but does not impair it.
-const _: () = assert!(SUSPECT_AT.as_millis() <= OUTAGE_SCORE.as_millis());
+// One outage makes a server doubted, but does not impair it.
+const _: () = assert!(DOUBTED_AT.as_millis() <= OUTAGE_SCORE.as_millis());
 const _: () = assert!(OUTAGE_SCORE.as_millis() < IMPAIRED_AT.as_millis());
 
 /// The delays of one server in one interval, in milliseconds. The first three leave out what the
@@ -127,8 +127,8 @@ impl Score {
     }
 
     /// Whether it has been slow lately, or has just lost a shard through its silence.
-    pub(super) fn is_suspect(&self) -> bool {
-        self.slow_for >= SUSPECT_AT || self.outages.was_just_replaced(self.updated)
+    pub(super) fn is_doubted(&self) -> bool {
+        self.slow_for >= DOUBTED_AT || self.outages.was_just_replaced(self.updated)
     }
 
     /// Whether it has not been on time for long enough since its last outage.
@@ -201,11 +201,11 @@ impl Score {
         }
         debug_assert!(self.slow_for <= SCORE_MAX);
         // The probation runs only while there is a verdict and the server is seen to work well.
-        if impairment.is_none() || sample.is_none() || self.is_suspect() {
+        if impairment.is_none() || sample.is_none() || self.is_doubted() {
             self.well_since = now;
         }
         // A restart excuses only the verdict that preceded it, and only unless the fault is back.
-        self.is_reset &= impairment.is_some() && !self.is_suspect();
+        self.is_reset &= impairment.is_some() && !self.is_doubted();
         if !self.is_reset
             && let Some(impairment) = impairment
         {

@@ -90,10 +90,10 @@ fn next_leader(cx: &LifecycleContext, standing: &Standing, raft: &Raft) -> Optio
     if !raft.is_leader() {
         None
     } else if *standing == Standing::Listed {
-        raft.best_successor(cx.now, stays)
+        raft.best_transferee(cx.now, stays)
     } else {
-        let staying = raft.best_successor(cx.now, |node| is_server(node) && stays(node));
-        staying.or_else(|| raft.best_successor(cx.now, is_server))
+        let staying = raft.best_transferee(cx.now, |node| is_server(node) && stays(node));
+        staying.or_else(|| raft.best_transferee(cx.now, is_server))
     }
 }
 

@@ -225,7 +225,7 @@ fn is_serving(cx: &LifecycleContext) -> bool {
 fn hand_over_coordination(cx: &mut LifecycleContext) -> bool {
     let now = cx.now;
     let Some(raft) = &cx.raft else { return true };
-    let next = raft.best_successor(now, |voter| !cx.is_shutting_down(voter));
+    let next = raft.best_transferee(now, |voter| !cx.is_shutting_down(voter));
     let (Some(next), Some(raft)) = (next, cx.raft.as_mut().filter(|raft| raft.is_leader())) else {
         return false;
     };

@@ -30,8 +30,8 @@ use super::conflict::{MergePlan, Resolver};
 use super::remote::{RemoteCluster, RemoteClusters, Side, remote_clusters};
 use super::{Action, InFlight, LifecycleContext, SURVIVOR_ADDRESSES_MAX};
 use crate::configuration::{
-    Absorption, ConfigCommand, Configuration, HostValue, ImportAttempt, ImportReservation,
-    ImportedDatabase, Rejection, ShardRef,
+    Absorption, ConfigCommand, Configuration, HostValue, ImportReservation, ImportedDatabase,
+    Rejection, ReservationOrder, ShardRef,
 };
 use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 use crate::raft::Raft;
@@ -219,9 +219,10 @@ impl ImportSource {
             return;
         }
         let Some(link) = to.coordinator.and_then(|it| cx.link_or_dial(it)) else { return };
-        // If the target takes longer to commit than the timeout, a new request each time would
-        // supersede the previous one before its response arrives. So repeat the same one while the
-        // databases are unchanged. Test: `import_succeeds_with_slow_disks_in_the_target`.
+        // The target may need longer than the timeout to commit a reservation. A request with a new id
+        // would then supersede the previous request before the response arrives. So the source repeats
+        // the same request while its databases are unchanged.
+        // Test: `import_succeeds_with_slow_disks_in_the_target`.
         let id = match self.in_flight {
             Some(request) if config.matches_import(&self.databases) => request.id,
             _ => {
@@ -330,8 +331,8 @@ impl ImportSource {
         let reserved_at = self.reserved_at.expect("dissolving without a reservation");
         assert_eq!(self.target, Some(into), "the reservation is from another cluster");
         assert!(self.dissolve_entry.is_none(), "a dissolution is already proposed");
-        // The cluster has kept serving since it asked. If its databases or restrictions have changed,
-        // the target has the wrong ones. If it has gained a server, it can no longer import.
+        // The source has kept serving since its request. If its databases or restrictions have changed,
+        // the reservation is outdated. A source that has gained a server can no longer import.
         let archived = self.archived();
         let unchanged = config.without(&archived).matches_import(&self.databases)
             && cx.host_rules.restrictions(config) == self.restrictions;
@@ -386,16 +387,18 @@ impl ImportSource {
         self.seal_request_id = None;
     }
 
-    /// Asks `other` to release its reservation for this cluster, `own`, unless that is still
-    /// needed. A target never does so by itself, and the reservation keeps it from dissolving.
+    /// Asks the cluster `other` to release the reservation that it holds for the cluster `own`, unless the
+    /// import still needs the reservation. A target never releases a reservation by itself, and cannot
+    /// dissolve while it holds any.
     /// Test: `source_that_gains_a_server_releases_its_reservation`.
     fn release_if_unused(&mut self, cx: &mut LifecycleContext, own: ClusterId, at: &RemoteCluster) {
-        // A rejected request leaves an earlier reservation in place. That is released only while no
-        // request is in flight, because the release would also cancel what that request obtains.
+        // A rejected request leaves an earlier reservation in place. The source releases the earlier
+        // reservation only while no request is in flight, because a release would also cancel the
+        // reservation that the request obtains.
         let is_needed = self.target == Some(at.cluster)
             && (self.is_joining_target() || self.in_flight.is_some() || self.reserved_at.is_some());
-        // Each request can cost the other cluster an entry, so allow it two intervals to commit
-        // one.
+        // Each request can cost the other cluster a log entry, so allow two intervals for the commit of
+        // the previous entry.
         let last = self.last_release.get(&at.cluster);
         let throttled = last.is_some_and(|last| cx.now.since(*last) < cx.options.timings.retry * 2);
         if at.our_status != Some(Absorption::Offered) || is_needed || throttled {
@@ -479,7 +482,7 @@ fn import_obstacle(
 
 /// Orders this cluster's requests to reserve and to release, so that the target can ignore a
 /// delayed one. Request ids start again with each process, so the term comes first.
-fn attempt(cx: &LifecycleContext, id: u64) -> ImportAttempt {
+fn attempt(cx: &LifecycleContext, id: u64) -> ReservationOrder {
     (cx.raft.as_ref().map_or(0, |raft| raft.term().0), id)
 }
 

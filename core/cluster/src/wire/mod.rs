@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::configuration::{
-    Absorption, Addresses, ConfigCommand, Configuration, Impairment, ImportAttempt,
-    ImportReservation, Rejection,
+    Absorption, Addresses, ConfigCommand, Configuration, Impairment, ImportReservation, Rejection,
+    ReservationOrder,
 };
 use crate::history::{History, PeerRecord, RECENT_INCARNATIONS_MAX, WriteMark};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
@@ -302,7 +302,7 @@ pub enum CoordinatorRequest {
     /// Asks to reserve database names for an import from the sender's single-server `cluster`.
     ReserveImport { cluster: ClusterId, reservation: Box<ImportReservation> },
     /// Cancels the reservation of the sender's `cluster`, unless that is newer than `attempt`.
-    CancelImport { cluster: ClusterId, attempt: ImportAttempt },
+    CancelImport { cluster: ClusterId, attempt: ReservationOrder },
     /// The sender is shutting down.
     Leave,
     /// A configuration change that an operator submitted on the sender.

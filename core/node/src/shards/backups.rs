@@ -17,9 +17,9 @@ use self::recipients::RecipientChoice;
 use self::requests::SnapshotRequest;
 use self::watch::Watch;
 use crate::backup::{
-    AgreedClock, Archiver, Attempts, BackupCall, BackupMessage, BackupOp, BackupOutput,
-    BackupReport, BackupResult, BackupSettings, BackupStatus, ManifestArchiver, READING_INTERVAL,
-    Stamp, Timeline, UploadStep, WrongClock,
+    AgreedClock, Archiver, BackupCall, BackupMessage, BackupOp, BackupOutput, BackupReport,
+    BackupResult, BackupSettings, BackupStatus, ManifestArchiver, READING_INTERVAL, Retry, Stamp,
+    Timeline, UploadStep, WrongClock,
 };
 use crate::configuration::{ConfigCommand, HostState};
 use crate::context::{Context, View};
@@ -76,13 +76,13 @@ pub(crate) struct Backups {
     reading: BTreeSet<LogId>,
     uploads: WaitQueue,
     maintenance: WaitQueue,
-    watermarks: Attempts,
+    watermarks: Retry,
     /// Present while this node is the coordinator.
     manifests: Option<ManifestArchiver>,
     predecessor: PredecessorSearch,
     watch: Watch,
     /// The trial of each kind of request, until it has succeeded.
-    check: Attempts,
+    check: Retry,
     is_checked: bool,
     pruning_errors: BTreeMap<LogId, String>,
     errors: u64,

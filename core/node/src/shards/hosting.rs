@@ -576,7 +576,7 @@ impl ShardHost {
                 // The followers take note too, because the shard may be passed on to one of them at once.
                 if let Some((before, TakeoverReason::Silent)) = takeover {
                     cluster.handle_host(
-                        HostInput::OwnerReplaced { owner: before, successor: node },
+                        HostInput::OwnerReplaced { owner: before, new_owner: node },
                         self,
                     );
                     self.refresh_policies(cluster, &[log]);

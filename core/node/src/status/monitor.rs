@@ -28,7 +28,7 @@ type Key = (&'static str, Subject);
 const NO_OWNER: &str = "shard_no_owner";
 
 /// The number of idle shards that are checked per keepalive interval.
-const CHECKED_IN_TURN: usize = 128;
+const CHECKED_PER_ROUND: usize = 128;
 /// A shard's lack of an owner counts as one outage across gaps of up to this many times [`delay`],
 /// which is six election timeouts.
 const NO_OWNER_GAP_DELAYS: u32 = 3;
@@ -76,12 +76,12 @@ pub(crate) struct Monitor {
 impl Monitor {
     /// The shards to check besides the awake ones.
     pub(super) fn watched(&self, config: &Configuration) -> impl Iterator<Item = LogId> {
-        self.in_turn(config).chain(self.troubled.iter().copied())
+        self.round_robin(config).chain(self.troubled.iter().copied())
     }
 
-    fn in_turn(&self, config: &Configuration) -> impl Iterator<Item = LogId> {
+    fn round_robin(&self, config: &Configuration) -> impl Iterator<Item = LogId> {
         let from = |first| config.databases.logs_from(first);
-        let count = CHECKED_IN_TURN.min(config.databases.shard_count());
+        let count = CHECKED_PER_ROUND.min(config.databases.shard_count());
         from(self.checked.next()).chain(from(LogId::CONFIGURATION)).take(count)
     }
 
@@ -96,7 +96,7 @@ impl Monitor {
         let (now, delay) = (cx.now, delay(cx));
         self.member_since = (cx.state == State::Member).then(|| self.member_since.unwrap_or(now));
         if let Some(config) = cx.cluster_config {
-            self.checked = self.in_turn(config).last().unwrap_or(self.checked);
+            self.checked = self.round_robin(config).last().unwrap_or(self.checked);
             let names = own.iter().filter_map(|condition| condition.subject.shard());
             let shards = names.filter_map(|name| config.shard(&name.database, &name.shard));
             self.troubled = shards.map(|shard| shard.shard.log).collect();

@@ -16,7 +16,7 @@ use crate::{Event, Output};
 /// The interval for resending unchanged reports.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 /// Those of the awake shards are resent, and this many others in turn.
-const RESENT_IN_TURN: usize = 32;
+const RESENT_PER_ROUND: usize = 32;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The latest reports received from peers, and those last sent.
@@ -108,7 +108,7 @@ impl Reports {
             self.next_resend = now + RESEND_INTERVAL;
             let next = self.resent.next();
             let in_turn = self.sent_reports.range(next..).chain(self.sent_reports.range(..next));
-            for (log, report) in in_turn.take(RESENT_IN_TURN) {
+            for (log, report) in in_turn.take(RESENT_PER_ROUND) {
                 self.resent = *log;
                 updates.insert(*log, report.clone());
             }

@@ -794,7 +794,7 @@ fn new_keys_replace_the_snapshot_and_the_manifest_of_an_idle_cluster() {
         world.run(SECOND * 30);
         let (id, store) = (HostState::of(world.config(0)).backup_recipients.id(), &world.store);
         assert_eq!(Vec::from_iter(store.snapshots.keys().map(|name| name.keys)), [id]);
-        assert!(store.segments.keys().all(|name| name.sealed > changed), "{:?}", store.catalog());
+        assert!(store.segments.keys().all(|name| name.closed > changed), "{:?}", store.catalog());
         assert!(store.manifests.values().all(|manifest| manifest.recipients == key_set(letters)));
     }
 }

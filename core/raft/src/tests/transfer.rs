@@ -1,4 +1,4 @@
-//! Tests of leadership transfer: choosing a successor, catching it up and timing out.
+//! Tests of leadership transfer: choosing a transferee, catching it up and timing out.
 
 use super::super::*;
 use super::net::*;
@@ -63,13 +63,13 @@ fn timeout_now_is_accepted_only_from_the_current_leader() {
 }
 
 #[test]
-fn best_successor_is_active_and_most_up_to_date() {
+fn best_transferee_is_active_and_most_up_to_date() {
     let mut net = Net::with_leader(&[A, B, C, D], &[E]);
-    assert_eq!(net.raft(A).best_successor(net.now, |_| true), Some(B), "the lowest ID wins a tie");
+    assert_eq!(net.raft(A).best_transferee(net.now, |_| true), Some(B), "the lowest ID wins a tie");
     net.cut(A, B);
     net.replicate(A, "x");
-    assert_eq!(net.raft(A).best_successor(net.now, |_| true), Some(C));
+    assert_eq!(net.raft(A).best_transferee(net.now, |_| true), Some(C));
     net.isolate(A);
     net.advance_clock(2000);
-    assert_eq!(net.raft(A).best_successor(net.now, |_| true), None);
+    assert_eq!(net.raft(A).best_transferee(net.now, |_| true), None);
 }

@@ -8,7 +8,7 @@ use crate::session::SessionTable;
 use quorate_engine::{Fault, MetadataRecord};
 use quorate_raft::ids::{Generation, Index, Term};
 use quorate_raft::marks::sometimes;
-use quorate_raft::storage::Standing;
+use quorate_raft::storage::Soundness;
 use quorate_raft::time::Time;
 use quorate_sql::Position;
 
@@ -24,7 +24,7 @@ impl LocalCopy {
         if cx.env.now < until {
             return;
         }
-        if self.trust.record().standing == Standing::Released {
+        if self.trust.record().soundness == Soundness::Released {
             let reason =
                 "the copy was deleted, because the shard had moved away or to make room".to_owned();
             return self.mark_broken(cx, Fault::Missing(reason));

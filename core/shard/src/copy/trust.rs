@@ -18,7 +18,7 @@ use quorate_engine::{ContentHash, Fault};
 use quorate_raft::Raft;
 use quorate_raft::ids::{Generation, NodeId};
 use quorate_raft::marks::sometimes;
-use quorate_raft::storage::{CopyTrust, Standing};
+use quorate_raft::storage::{CopyTrust, Soundness};
 use quorate_raft::time::Time;
 use quorate_sql::RequestError;
 
@@ -69,11 +69,11 @@ impl Trust {
     }
 
     pub(super) fn is_disputed(&self) -> bool {
-        self.record.standing == Standing::Disputed
+        self.record.soundness == Soundness::Disputed
     }
 
     pub(super) fn is_outvoted(&self) -> bool {
-        self.record.standing == Standing::Outvoted
+        self.record.soundness == Soundness::Outvoted
     }
 
     /// Makes a scrub due at `at` or earlier.
@@ -92,7 +92,7 @@ impl Trust {
 
     /// Starts over with a new file, which shares the vote of `donor` or has its own.
     pub(super) fn on_replacement(&mut self, donor: Option<NodeId>) {
-        self.record = CopyTrust { donor, standing: Standing::Sound };
+        self.record = CopyTrust { donor, soundness: Soundness::Sound };
         (self.damage, self.compared) = (None, None);
     }
 
@@ -142,7 +142,7 @@ impl LocalCopy {
     /// Whether the copy's file has been deleted on purpose, and not replaced yet.
     #[must_use]
     pub fn is_released(&self) -> bool {
-        self.trust.record().standing == Standing::Released
+        self.trust.record().soundness == Soundness::Released
     }
 
     /// Records that corruption was found in the live copy.
@@ -230,8 +230,8 @@ impl LocalCopy {
             Verdict::Majority => CopyTrust::default(),
             Verdict::Confirmed => CopyTrust { donor: None, ..before },
             Verdict::Unconfirmed => before,
-            Verdict::Disputed => CopyTrust { standing: Standing::Disputed, ..before },
-            Verdict::Outvoted => CopyTrust { standing: Standing::Outvoted, ..before },
+            Verdict::Disputed => CopyTrust { soundness: Soundness::Disputed, ..before },
+            Verdict::Outvoted => CopyTrust { soundness: Soundness::Outvoted, ..before },
         };
         let record = trust.record;
         let Some(generation) = self.generation else { return false };
@@ -239,12 +239,12 @@ impl LocalCopy {
             return false;
         }
         cx.raft.record_copy(generation, record);
-        match record.standing {
-            Standing::Sound | Standing::Released => {}
-            Standing::Disputed => {
+        match record.soundness {
+            Soundness::Sound | Soundness::Released => {}
+            Soundness::Disputed => {
                 sometimes!(CopyDisputed);
             }
-            Standing::Outvoted => {
+            Soundness::Outvoted => {
                 sometimes!(CopyOutvoted);
                 self.yield_to_majority(cx);
             }

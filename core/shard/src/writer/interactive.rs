@@ -89,7 +89,7 @@ impl Writer {
         time: u64,
     ) -> Option<ShardRequest> {
         while self.lock(cx.transactions) == WriteLock::Free
-            && let Some(next) = self.next_in_turn(cx)
+            && let Some(next) = self.next_in_queue(cx)
             && self.queue[next].asks_for_lock()
             && let Some(request) = self.queue.remove(next)
         {
@@ -108,7 +108,7 @@ impl Writer {
             && !cx.env.sealed
             && !cx.copy.is_disputed()
             && write_quorum_error(cx.raft, &cx.env.policy, cx.env.now).is_none();
-        let next = self.next_in_turn(cx)?;
+        let next = self.next_in_queue(cx)?;
         let is_alone = self.lock_waiters(cx.transactions).len() == 1;
         let follows = may_write && cx.transactions.can_take_over(&self.queue[next], is_alone);
         if follows { self.queue.remove(next) } else { None }
@@ -125,7 +125,7 @@ impl Writer {
     }
 
     /// The place in the queue of the first request for the lock that others may not pass.
-    fn next_in_turn(&self, cx: &WriterContext) -> Option<usize> {
+    fn next_in_queue(&self, cx: &WriterContext) -> Option<usize> {
         let mut gate = EndGate::default();
         let place = self.lock_waiters(cx.transactions).position(|request| {
             !gate.holds(cx.transactions, cx.env, request) && !is_held_back(cx.handover, request)

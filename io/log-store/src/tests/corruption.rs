@@ -32,7 +32,7 @@ fn write_history(history: &[Vec<HistoryStep>], close: bool) -> (SimFs, Recovered
         append(&mut opened.log, batch).unwrap();
     }
     if close {
-        opened.log.sync_seal().unwrap();
+        opened.log.sync_trailer().unwrap();
     }
     (fs, states[states.len() - 1].clone())
 }
@@ -152,12 +152,12 @@ fn lost_or_misplaced_block_costs_at_most_the_data_of_its_entries() {
 #[test]
 fn lost_run_of_blocks_is_harmless_or_reported() {
     let (fs, written) = write_history(&history(31, 30), true);
-    let (newest, seal) = position_of_seal(&fs);
+    let (newest, trailer) = position_of_trailer(&fs);
     let mut outcomes = Outcomes::default();
     for path in segments(&fs) {
-        // Losing the last frames together with the seal is undetectable, unless the file becomes
+        // Losing the last frames together with the trailer is undetectable, unless the file becomes
         // shorter than its initial size.
-        let end = if path == newest { seal } else { fs.content(&path).len() };
+        let end = if path == newest { trailer } else { fs.content(&path).len() };
         for start in (0..end).step_by(4096) {
             let lost = fs.copy();
             lost.tamper(&path, |bytes| bytes[start..end.min(start + 3 * 4096)].fill(0));
@@ -201,7 +201,7 @@ fn missing_or_substituted_segment_is_reported() {
 #[test]
 fn rolled_back_segment_is_reported() {
     // Restoring an older version of a segment removes its last frames. This looks like a torn write
-    // unless a seal or a later segment proves otherwise.
+    // unless a trailer or a later segment proves otherwise.
     let (fs, written) = write_history(&history(51, 40), true);
     let mut outcomes = Outcomes::default();
     let paths = segments(&fs);
@@ -239,7 +239,7 @@ fn three_entries(close: bool) -> SimFs {
     append(&mut opened.log, &entry(2, 1, 0x52)).unwrap();
     append(&mut opened.log, &entry(1, 2, 0x53)).unwrap();
     if close {
-        opened.log.sync_seal().unwrap();
+        opened.log.sync_trailer().unwrap();
     }
     fs
 }
@@ -306,18 +306,21 @@ fn corrupt_segment_stays_in_use_if_there_is_no_space_to_rewrite_it() {
 }
 
 #[test]
-fn corrupt_last_frame_is_torn_only_without_its_seal() {
-    for is_sealed in [false, true] {
+fn corrupt_last_frame_is_torn_only_without_its_trailer() {
+    for is_with_trailer in [false, true] {
         let fs = three_entries(false);
         corrupt_entry(&fs, 0x53);
-        if !is_sealed {
-            let (path, seal) = position_of_seal(&fs);
-            fs.tamper(&path, |bytes| bytes[seal..].fill(0));
+        if !is_with_trailer {
+            let (path, trailer) = position_of_trailer(&fs);
+            fs.tamper(&path, |bytes| bytes[trailer..].fill(0));
         }
         let opened = open(&fs, &small()).unwrap();
-        assert_eq!(opened.findings.len(), usize::from(is_sealed));
-        assert_eq!(lost(&opened, 1), Vec::from_iter(is_sealed.then_some(2)));
-        assert_eq!(opened.recovered.logs[&LogId(1)].entries.len(), 1 + usize::from(is_sealed));
+        assert_eq!(opened.findings.len(), usize::from(is_with_trailer));
+        assert_eq!(lost(&opened, 1), Vec::from_iter(is_with_trailer.then_some(2)));
+        assert_eq!(
+            opened.recovered.logs[&LogId(1)].entries.len(),
+            1 + usize::from(is_with_trailer)
+        );
     }
 }
 
@@ -327,8 +330,8 @@ fn read_error_is_never_a_torn_write() {
     let mut opened = open(&fs, &small()).unwrap();
     append(&mut opened.log, &[entries_op(1, 3..=3, 0x54, 13_000)]).unwrap();
     drop(opened);
-    let (path, seal) = position_of_seal(&fs);
-    fs.tamper(&path, |bytes| bytes[seal..].fill(0));
+    let (path, trailer) = position_of_trailer(&fs);
+    fs.tamper(&path, |bytes| bytes[trailer..].fill(0));
     fs.add_bad_sector(&path, position_of(&fs, 0x54).1 + 6000);
     for _ in 0..2 {
         assert_eq!(lost(&open(&fs, &small()).unwrap(), 1), [3]);
@@ -368,15 +371,15 @@ fn segment_with_read_errors_is_quarantined_until_the_next_start() {
 #[test]
 fn bad_sector_costs_at_most_the_data_of_its_entries() {
     let (fs, written) = write_history(&history(33, 30), true);
-    let seal = position_of_seal(&fs);
+    let trailer = position_of_trailer(&fs);
     let mut outcomes = Outcomes::default();
     for path in segments(&fs) {
         for offset in (0..fs.content(&path).len()).step_by(4096) {
             let bad = fs.copy();
             bad.add_bad_sector(&path, offset + 600);
             let context = format!("{path:?} cannot be read at {offset}");
-            // The block of the last seal might have held one more frame.
-            match (path.clone(), offset) == seal {
+            // The block of the last trailer might have held one more frame.
+            match (path.clone(), offset) == trailer {
                 true => Outcomes::default().check(&bad, &written, &context),
                 false => outcomes.check(&bad, &written, &context),
             }
@@ -435,13 +438,13 @@ fn member_knows_its_identity_even_if_no_segment_is_readable() {
 #[test]
 fn record_from_a_newer_release_fails_the_open_without_changes() {
     let fs = three_entries(false);
-    // Replace the seal with a frame whose only change is of an unknown variant.
-    let (path, seal) = position_of_seal(&fs);
+    // Replace the trailer with a frame whose only change is of an unknown variant.
+    let (path, trailer) = position_of_trailer(&fs);
     fs.tamper(&path, |bytes| {
-        let position = SegmentHeader::decode(bytes).unwrap().position(seal as u64, 4);
+        let position = SegmentHeader::decode(bytes).unwrap().position(trailer as u64, 4);
         let mut frame = Vec::new();
         encode_frame(&mut frame, position, [&[], &[1, 99], &[]]);
-        bytes[seal..][..4096].copy_from_slice(&frame);
+        bytes[trailer..][..4096].copy_from_slice(&frame);
     });
     let before = segments(&fs);
     let error = open(&fs, &small()).err().expect("the record is unknown");
@@ -452,14 +455,14 @@ fn record_from_a_newer_release_fails_the_open_without_changes() {
 #[test]
 fn initial_frame_of_a_segment_is_never_treated_as_torn() {
     let fs = three_entries(false);
-    let remove_seal = || {
-        let (path, seal) = position_of_seal(&fs);
-        fs.tamper(&path, |bytes| bytes[seal..].fill(0));
+    let remove_trailer = || {
+        let (path, trailer) = position_of_trailer(&fs);
+        fs.tamper(&path, |bytes| bytes[trailer..].fill(0));
     };
     // Opening rewrites the unproven last frame into a new segment.
-    remove_seal();
+    remove_trailer();
     drop(open(&fs, &small()).unwrap());
-    remove_seal();
+    remove_trailer();
     let newest = segments(&fs).pop().expect("at least one segment");
     let offset = find_run(&fs.content(&newest), 0x53).expect("the frame was rewritten");
     fs.tamper(&newest, |bytes| bytes[offset] = 0);
@@ -474,7 +477,7 @@ fn segment_from_a_cloned_directory_is_reported() {
         for index in 3..5 {
             let mut opened = open(fs, &small()).unwrap();
             append(&mut opened.log, &entry(1, index, fill)).unwrap();
-            opened.log.sync_seal().unwrap();
+            opened.log.sync_trailer().unwrap();
         }
     }
     let paths = segments(&fs);
@@ -554,12 +557,12 @@ fn log_copy_inside_an_entry_is_not_mistaken_for_frames() {
         append(&mut opened.log, &[op]).unwrap();
         let torn = fs.copy();
         let (path, offset) = position_of_last_frame(&torn);
-        let (_, seal) = position_of_seal(&torn);
+        let (_, trailer) = position_of_trailer(&torn);
         let tail = &torn.content(&path)[offset..];
         aligned += tail.chunks(4096).filter(|block| block.starts_with(b"QRTSEG")).count();
         torn.tamper(&path, |bytes| {
             bytes[offset + 80] ^= 1;
-            bytes[seal..].fill(0);
+            bytes[trailer..].fill(0);
         });
         assert_eq!(open(&torn, &small()).unwrap().findings, []);
     }
@@ -575,7 +578,7 @@ fn truncated_entry_does_not_fill_a_gap() {
     let mut opened = open(&fs, &small()).unwrap();
     let first: Vec<StorageOp> = (1..4).flat_map(|n| [entry(1, n), entry(2, n)]).collect();
     append(&mut opened.log, &first).unwrap();
-    opened.log.sync_seal().unwrap();
+    opened.log.sync_trailer().unwrap();
     let mut log = open(&fs, &small()).unwrap().log;
     append(&mut log, &[StorageOp::Truncate { log: LogId(1), from: Index(3) }]).unwrap();
     let (path, start) = position_of_last_frame(&fs);
@@ -585,7 +588,7 @@ fn truncated_entry_does_not_fill_a_gap() {
     let identity = opened.recovered.identity.clone();
     append(&mut log, &[StorageOp::Identity(identity)]).unwrap();
     append(&mut log, &[entry(1, 4)]).unwrap();
-    log.sync_seal().unwrap();
+    log.sync_trailer().unwrap();
     drop(log);
     fs.tamper(&path, |bytes| bytes[start + 4096..end + 4096].fill(0));
     let entries = |opened: &Opened| -> Vec<u64> {
@@ -634,16 +637,17 @@ fn checkpoint_restates_a_snapshot_that_was_corrupted_meanwhile() {
 }
 
 #[test]
-fn missing_successor_seal_is_written_at_the_next_start() {
+fn missing_successor_trailer_is_written_at_the_next_start() {
     let fs = SimFs::new();
     let mut log = open(&fs, &small()).unwrap().log;
     append(&mut log, &entry(1, 1, 0x51)).unwrap();
-    log.sync_seal().unwrap();
+    log.sync_trailer().unwrap();
     let first = segments(&fs).pop().expect("at least one segment");
     drop(open(&fs, &small()).unwrap());
-    // Simulate a crash just before the seal was written.
-    let seal = fs.content(&first).windows(4).rposition(|w| w == b"QFR1").expect("the seal exists");
-    fs.tamper(&first, |bytes| bytes[seal..seal + 4096].fill(0));
+    // Simulate a crash just before the trailer was written.
+    let trailer =
+        fs.content(&first).windows(4).rposition(|w| w == b"QFR1").expect("the trailer exists");
+    fs.tamper(&first, |bytes| bytes[trailer..trailer + 4096].fill(0));
     drop(open(&fs, &small()).unwrap());
     for path in segments(&fs).iter().skip_while(|path| **path != first).skip(1) {
         fs.force_remove(path);
@@ -668,7 +672,7 @@ fn bad_sector_affects_only_the_entries_on_it() {
     assert_eq!(read(4).unwrap().len(), 1);
 }
 
-/// The newest segment, and the offsets of its frames and its seal, last first.
+/// The newest segment, and the offsets of its frames and its trailer, last first.
 fn last_frames(fs: &SimFs) -> (PathBuf, Vec<usize>) {
     let path = segments(fs).pop().expect("at least one segment");
     let content = fs.content(&path);
@@ -683,8 +687,8 @@ fn position_of_last_frame(fs: &SimFs) -> (PathBuf, usize) {
     (path, offsets[1])
 }
 
-/// Finds the seal at the end of the newest segment. All frames before it are proven.
-fn position_of_seal(fs: &SimFs) -> (PathBuf, usize) {
+/// Finds the trailer at the end of the newest segment. All frames before it are proven.
+fn position_of_trailer(fs: &SimFs) -> (PathBuf, usize) {
     let (path, offsets) = last_frames(fs);
     (path, offsets[0])
 }
@@ -692,7 +696,7 @@ fn position_of_seal(fs: &SimFs) -> (PathBuf, usize) {
 /// Corrupts `corruptions` random places in the segments of `history`, in each of 20 rounds.
 fn check_random_corruption(history: &[Vec<HistoryStep>], seed: u64, corruptions: usize) {
     let (fs, written) = write_history(history, true);
-    let (newest, seal) = position_of_seal(&fs);
+    let (newest, trailer) = position_of_trailer(&fs);
     let paths = segments(&fs);
     let mut rng = TestRng(seed);
     let mut outcomes = Outcomes::default();
@@ -702,7 +706,7 @@ fn check_random_corruption(history: &[Vec<HistoryStep>], seed: u64, corruptions:
         for _ in 0..corruptions {
             let path = &paths[rng.below(paths.len())];
             corrupted.tamper(path, |bytes| {
-                let bound = if *path == newest { seal } else { bytes.len() };
+                let bound = if *path == newest { trailer } else { bytes.len() };
                 let offset = rng.below(bound);
                 let end = (offset + 1 + rng.below(64)).min(bound);
                 context += &format!("{path:?} {offset}..{end}; ");

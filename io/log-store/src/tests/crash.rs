@@ -193,7 +193,7 @@ fn recovery_is_exact_whichever_segments_are_reclaimed() {
 fn restarts_do_not_accumulate_segments() {
     let fs = SimFs::new();
     for _ in 0..100 {
-        open(&fs, &small()).unwrap().log.sync_seal().unwrap();
+        open(&fs, &small()).unwrap().log.sync_trailer().unwrap();
     }
     assert!(super::segments(&fs).len() < 10);
 }
@@ -235,7 +235,7 @@ fn failed_write_or_sync_poisons_the_store() {
         for batch in &ops[2..] {
             append(&mut opened.log, batch).expect_err("poisoned");
         }
-        opened.log.sync_seal().expect("sealing a poisoned log is a no-op");
+        opened.log.sync_trailer().expect("a poisoned log syncs nothing");
         assert_eq!(fs.counts().0, changes, "something was written after the failure");
         fs.lose_power(9);
         check(&fs, Some(&Expectation { states, acknowledged: 1 }), "after the failure");

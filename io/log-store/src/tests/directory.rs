@@ -265,7 +265,7 @@ fn archive_and_crash(log_is_mounted: bool) {
     let fs = SimFs::new();
     let mut opened = super::open(&fs, &small()).unwrap();
     append(&mut opened.log, &entry(1)).unwrap();
-    opened.log.sync_seal().unwrap();
+    opened.log.sync_trailer().unwrap();
     let node = opened.recovered.identity.node;
     let before = contents(&fs, &[data_dir(), data_dir().join("log")]);
     let start = fs.counts().0;

@@ -50,7 +50,7 @@ fn retained_entries_are_not_rewritten_and_space_is_reclaimed() {
         assert!(amplification < 1.5, "{retain} retained: write amplification {amplification:.2}");
         let on_disk: usize = segments(&fs).iter().map(|path| fs.content(path).len()).sum();
         let live = usize::try_from(retain).unwrap() * 4096;
-        // Of a segment's ten blocks, two are headers, one is the checkpoint and one is the seal.
+        // Of a segment's ten blocks, two are headers, one is the checkpoint and one is the trailer.
         assert!(on_disk < live * 2 + (160 << 10), "{on_disk} bytes on disk for {live} live bytes");
         let kept = all_entries(&opened, BUSY).len();
         let reopened = open(&fs, &small()).unwrap();
@@ -116,7 +116,7 @@ fn entries_after_a_reset_survive_reclaiming_the_reset() {
     for ops in [&[&[reset(5)], &busy[..]].concat()[..], &[reset(1)], &idle] {
         let mut log = open(&fs, &small()).unwrap().log;
         append(&mut log, ops).unwrap();
-        log.sync_seal().unwrap();
+        log.sync_trailer().unwrap();
     }
     let options = Options { checkpoint_bytes_min: 0, ..small() };
     let before = segments(&fs).len();

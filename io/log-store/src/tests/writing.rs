@@ -69,7 +69,7 @@ fn queued_batches_share_one_write_and_sync_and_complete_in_order() {
         completion.result.unwrap();
         if id == 2 {
             let (_, syncs_now, writes_now) = paused.fs.counts();
-            assert_eq!((syncs_now - syncs, writes_now - writes), (1, 2), "a frame and its seal");
+            assert_eq!((syncs_now - syncs, writes_now - writes), (1, 2), "a frame and its trailer");
         }
     }
     let PausedWriter { fs, writer, .. } = paused;
@@ -157,7 +157,7 @@ fn submit_fails_after_the_thread_has_exited() {
 }
 
 #[test]
-fn frame_is_sealed_before_its_batches_complete() {
+fn frame_has_its_trailer_before_its_batches_complete() {
     let fs = SimFs::new();
     let log = open(&fs, &small()).unwrap().log;
     let (tx, completions) = channel();

@@ -1,5 +1,5 @@
-//! The encrypted session that a handshake establishes. Each side has a [`Sealer`] to encrypt
-//! records and an [`Opener`] to decrypt them.
+//! The encrypted session that a handshake establishes. Each side has a [`Encryptor`] to encrypt
+//! records and an [`Decryptor`] to decrypt them.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -27,43 +27,43 @@ pub enum SessionError {
     Exhausted,
 }
 
-/// The cipher state of both directions, shared by the sealer and the opener.
+/// The cipher state of both directions, shared by the encryptor and the decryptor.
 type SharedCipherState = Arc<RwLock<StatelessTransportState>>;
 
 /// The sending and receiving halves of a session.
 pub struct Session {
     /// The sending half, which encrypts outgoing records.
-    pub sealer: Sealer,
+    pub encryptor: Encryptor,
     /// The receiving half, which decrypts incoming records.
-    pub opener: Opener,
+    pub decryptor: Decryptor,
 }
 
 impl Session {
     pub(crate) fn new(state: StatelessTransportState) -> Self {
         let state = Arc::new(RwLock::new(state));
         Self {
-            sealer: Sealer { state: state.clone(), nonce: 0, rekey_interval: REKEY_RECORDS },
-            opener: Opener { state, nonce: 0, rekey_interval: REKEY_RECORDS },
+            encryptor: Encryptor { state: state.clone(), nonce: 0, rekey_interval: REKEY_RECORDS },
+            decryptor: Decryptor { state, nonce: 0, rekey_interval: REKEY_RECORDS },
         }
     }
 
     /// Overrides the rekey interval. Both sides must use the same value.
     #[cfg(test)]
     pub(crate) fn rekey_every(mut self, records: u64) -> Self {
-        self.sealer.rekey_interval = records;
-        self.opener.rekey_interval = records;
+        self.encryptor.rekey_interval = records;
+        self.decryptor.rekey_interval = records;
         self
     }
 }
 
 /// Encrypts records in sequence.
-pub struct Sealer {
+pub struct Encryptor {
     state: SharedCipherState,
     nonce: u64,
     rekey_interval: u64,
 }
 
-impl Sealer {
+impl Encryptor {
     /// Encrypts `plain` and appends the ciphertext and a tag of [`TAG_BYTES`] to `out`.
     ///
     /// # Errors
@@ -71,7 +71,7 @@ impl Sealer {
     ///
     /// # Panics
     /// If `plain` is longer than [`PLAIN_BYTES_MAX`].
-    pub fn seal(&mut self, plain: &[u8], out: &mut Vec<u8>) -> Result<(), SessionError> {
+    pub fn encrypt(&mut self, plain: &[u8], out: &mut Vec<u8>) -> Result<(), SessionError> {
         assert!(plain.len() <= PLAIN_BYTES_MAX, "plaintext exceeds the record size");
         let next = self.nonce.checked_add(1).ok_or(SessionError::Exhausted)?;
         if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey_interval) {
@@ -80,41 +80,41 @@ impl Sealer {
         let start = out.len();
         out.resize(start + plain.len() + TAG_BYTES, 0);
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let sealed = state.write_message(self.nonce, plain, &mut out[start..]);
+        let encrypted = state.write_message(self.nonce, plain, &mut out[start..]);
         self.nonce = next;
-        if sealed.is_err() {
+        if encrypted.is_err() {
             out.truncate(start);
         }
-        sealed.map(drop).map_err(|_| SessionError::Exhausted)
+        encrypted.map(drop).map_err(|_| SessionError::Exhausted)
     }
 }
 
 /// Decrypts records in the order in which they were encrypted.
-pub struct Opener {
+pub struct Decryptor {
     state: SharedCipherState,
     nonce: u64,
     rekey_interval: u64,
 }
 
-impl Opener {
-    /// Decrypts `sealed` into the start of `plain` and returns the plaintext length. The rest of
+impl Decryptor {
+    /// Decrypts `encrypted` into the start of `plain` and returns the plaintext length. The rest of
     /// `plain` may be overwritten. If `plain` is as large as the whole record, decryption happens
     /// in place and saves a copy.
     ///
     /// # Errors
-    /// [`SessionError::Forged`] unless `sealed` is the peer's next record, unmodified.
+    /// [`SessionError::Forged`] unless `encrypted` is the peer's next record, unmodified.
     ///
     /// # Panics
     /// If `plain` is shorter than the record's plaintext.
-    pub fn open(&mut self, sealed: &[u8], plain: &mut [u8]) -> Result<usize, SessionError> {
-        let bytes = sealed.len().checked_sub(TAG_BYTES).ok_or(SessionError::Forged)?;
+    pub fn open(&mut self, encrypted: &[u8], plain: &mut [u8]) -> Result<usize, SessionError> {
+        let bytes = encrypted.len().checked_sub(TAG_BYTES).ok_or(SessionError::Forged)?;
         assert!(plain.len() >= bytes, "output buffer is too small for the record");
         let next = self.nonce.checked_add(1).ok_or(SessionError::Exhausted)?;
         if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey_interval) {
             self.state.write().unwrap_or_else(PoisonError::into_inner).rekey_incoming();
         }
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let opened = state.read_message(self.nonce, sealed, plain);
+        let opened = state.read_message(self.nonce, encrypted, plain);
         self.nonce = next;
         opened.map_err(|_| SessionError::Forged)
     }

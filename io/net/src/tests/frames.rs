@@ -22,10 +22,10 @@ fn sessions() -> (Session, Session) {
 
 fn direction() -> (FrameWriter, FrameReader) {
     let (a, b) = sessions();
-    (FrameWriter::new(a.sealer), FrameReader::new(b.opener))
+    (FrameWriter::new(a.encryptor), FrameReader::new(b.decryptor))
 }
 
-/// Seals `packet` in a record of its own.
+/// Encrypts `packet` in a record of its own.
 fn send(writer: &mut FrameWriter, packet: &[u8]) {
     writer.push(packet).unwrap();
     writer.flush().unwrap();
@@ -47,15 +47,15 @@ fn small_packets_share_a_record_and_large_ones_span_several() {
     }
     writer.flush().unwrap();
     let one_record = RECORD_HEADER_BYTES + 100 * 14 + TAG_BYTES;
-    assert_eq!(writer.sealed().len(), one_record);
+    assert_eq!(writer.encrypted().len(), one_record);
     let long = vec![9; PACKET_BYTES_MAX];
     send(&mut writer, &long);
-    for chunk in writer.sealed()[..one_record].chunks(7) {
+    for chunk in writer.encrypted()[..one_record].chunks(7) {
         reader.buffer().extend_from_slice(chunk);
     }
     assert_eq!(read_all(&mut reader).unwrap().len(), 100);
     let mut packets = Vec::new();
-    for chunk in writer.sealed()[one_record..].chunks(100_000) {
+    for chunk in writer.encrypted()[one_record..].chunks(100_000) {
         reader.buffer().extend_from_slice(chunk);
         packets.extend(read_all(&mut reader).unwrap());
         assert!(reader.buffered_bytes() <= PACKET_BYTES_MAX + 2 * RECORD_BYTES_MAX + 100_000);
@@ -70,7 +70,7 @@ fn oversized_packet_is_rejected_before_writing() {
     let error = writer.push(&vec![0; PACKET_BYTES_MAX + 1]).unwrap_err();
     assert_eq!(error, FrameError::PacketTooLong { bytes: PACKET_BYTES_MAX + 1 });
     writer.flush().unwrap();
-    assert!(writer.sealed().is_empty());
+    assert!(writer.encrypted().is_empty());
 }
 
 #[test]
@@ -96,9 +96,9 @@ fn too_short_record_is_rejected() {
 fn replayed_dropped_and_reordered_records_are_detected() {
     let record = |writer: &mut FrameWriter, text: &[u8]| {
         send(writer, text);
-        let sealed = writer.sealed().to_vec();
+        let encrypted = writer.encrypted().to_vec();
         writer.clear_output(0);
-        sealed
+        encrypted
     };
     let forged = Err(FrameError::Session(SessionError::Forged));
     for order in [&[0, 0][..], &[1], &[1, 0], &[0, 2]] {
@@ -114,9 +114,9 @@ fn replayed_dropped_and_reordered_records_are_detected() {
 #[test]
 fn reflected_record_is_rejected() {
     let (a, _) = sessions();
-    let (mut writer, mut reader) = (FrameWriter::new(a.sealer), FrameReader::new(a.opener));
+    let (mut writer, mut reader) = (FrameWriter::new(a.encryptor), FrameReader::new(a.decryptor));
     send(&mut writer, b"mirror");
-    reader.buffer().extend_from_slice(writer.sealed());
+    reader.buffer().extend_from_slice(writer.encrypted());
     assert_eq!(reader.next_packet(), Err(FrameError::Session(SessionError::Forged)));
 }
 
@@ -124,12 +124,12 @@ fn reflected_record_is_rejected() {
 fn both_sides_rekey_at_the_same_record() {
     let (a, b) = sessions();
     let (a, b) = (a.rekey_every(3), b.rekey_every(3));
-    let mut forth = (FrameWriter::new(a.sealer), FrameReader::new(b.opener));
-    let mut back = (FrameWriter::new(b.sealer), FrameReader::new(a.opener));
+    let mut forth = (FrameWriter::new(a.encryptor), FrameReader::new(b.decryptor));
+    let mut back = (FrameWriter::new(b.encryptor), FrameReader::new(a.decryptor));
     for n in 0..20_u8 {
         for (writer, reader) in [&mut forth, &mut back] {
             send(writer, &[n]);
-            reader.buffer().extend_from_slice(writer.sealed());
+            reader.buffer().extend_from_slice(writer.encrypted());
             writer.clear_output(0);
             assert_eq!(read_all(reader).unwrap(), [vec![n]]);
         }
@@ -139,10 +139,10 @@ fn both_sides_rekey_at_the_same_record() {
 #[test]
 fn mismatched_rekey_intervals_fail_authentication() {
     let (a, b) = sessions();
-    let mut writer = FrameWriter::new(a.rekey_every(2).sealer);
-    let mut reader = FrameReader::new(b.opener);
+    let mut writer = FrameWriter::new(a.rekey_every(2).encryptor);
+    let mut reader = FrameReader::new(b.decryptor);
     (0..3).for_each(|_| send(&mut writer, b"x"));
-    reader.buffer().extend_from_slice(writer.sealed());
+    reader.buffer().extend_from_slice(writer.encrypted());
     assert_eq!(read_all(&mut reader), Err(FrameError::Session(SessionError::Forged)));
 }
 
@@ -164,7 +164,7 @@ proptest! {
         }
         writer.flush().unwrap();
         let mut got = Vec::new();
-        for chunk in writer.sealed().chunks(chunk_size) {
+        for chunk in writer.encrypted().chunks(chunk_size) {
             reader.buffer().extend_from_slice(chunk);
             got.extend(read_all(&mut reader).unwrap());
         }
@@ -180,7 +180,7 @@ proptest! {
     ) {
         let (mut writer, mut reader) = direction();
         packets.iter().for_each(|packet| send(&mut writer, packet));
-        let mut bytes = writer.sealed().to_vec();
+        let mut bytes = writer.encrypted().to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= change;
         reader.buffer().extend_from_slice(&bytes);

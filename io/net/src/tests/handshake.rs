@@ -57,13 +57,13 @@ fn equal_credentials_establish_a_session_and_exchange_ids() {
     let (mut a, mut b) = (initiated.unwrap(), responded.unwrap());
     assert_eq!((a.peer, b.peer), (B, A));
     for text in [&b"first"[..], b"", b"second"] {
-        let (mut sealed, mut plain) = (Vec::new(), vec![0; text.len()]);
-        a.session.sealer.seal(text, &mut sealed).unwrap();
-        assert_eq!(b.session.opener.open(&sealed, &mut plain), Ok(text.len()));
+        let (mut encrypted, mut plain) = (Vec::new(), vec![0; text.len()]);
+        a.session.encryptor.encrypt(text, &mut encrypted).unwrap();
+        assert_eq!(b.session.decryptor.open(&encrypted, &mut plain), Ok(text.len()));
         assert_eq!(plain, text);
-        sealed.clear();
-        b.session.sealer.seal(text, &mut sealed).unwrap();
-        assert_eq!(a.session.opener.open(&sealed, &mut plain), Ok(text.len()));
+        encrypted.clear();
+        b.session.encryptor.encrypt(text, &mut encrypted).unwrap();
+        assert_eq!(a.session.decryptor.open(&encrypted, &mut plain), Ok(text.len()));
     }
 }
 

@@ -384,7 +384,7 @@ async fn invalid_records_close_only_their_own_link() {
     for attack in 0..4 {
         let (mut stream, mut established) = raw_link(&mut b).await;
         let mut record = vec![0, 4 + 1 + 16];
-        established.session.sealer.seal(&[0, 0, 0, 1, 9], &mut record).unwrap();
+        established.session.encryptor.encrypt(&[0, 0, 0, 1, 9], &mut record).unwrap();
         let mut bytes = record.clone();
         match attack {
             0 => bytes = vec![0xee; 70_000],
@@ -403,7 +403,7 @@ async fn invalid_records_close_only_their_own_link() {
     }
     assert_eq!(b.net.counters().links_bad, 3, "a truncated record is only a lost connection");
     let mut record = vec![0, 4 + 1 + 16];
-    good.session.sealer.seal(&[0, 0, 0, 1, 5], &mut record).unwrap();
+    good.session.encryptor.encrypt(&[0, 0, 0, 1, 5], &mut record).unwrap();
     good_stream.write_all(&record).await.unwrap();
     assert_eq!(b.packet().await, [5][..], "other links are unaffected");
 }

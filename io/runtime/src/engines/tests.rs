@@ -178,7 +178,7 @@ fn false_corruption_report_fails_only_the_statement() {
     let mut fixture = Fixture::new();
     let created = fixture.run(&["CREATE VIRTUAL TABLE g USING fts5(x, y)", "CREATE TABLE t(a)"]);
     assert!(created.iter().all(Result::is_ok), "{created:?}");
-    quorate_sqlite::testing::open_sealing(&fixture.path())
+    quorate_sqlite::testing::open_checksumming(&fixture.path())
         .execute_batch("DROP TABLE g_idx")
         .unwrap();
     let write = "INSERT INTO g(rowid, x) VALUES(3, 'one')";

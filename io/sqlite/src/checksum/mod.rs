@@ -2,10 +2,10 @@
 //!
 //! The last four bytes of each page of a copy, which SQLite's file format lets an application
 //! reserve, hold the CRC-32C of the rest in little-endian order. It is seeded with the page number,
-//! so that a page in the wrong place fails too. *Sealing* a page writes its checksum. An old
+//! so that a page in the wrong place fails too. An old
 //! version of a page passes this check, so the checksums are also kept in a [`table`].
 //!
-//! Connections seal and verify pages through [`super::ffi::checksum_vfs`]. The functions here serve
+//! Connections write and verify checksums through [`super::ffi::checksum_vfs`]. The functions here serve
 //! code that reads a file's raw bytes.
 
 pub(crate) mod damage;
@@ -44,7 +44,7 @@ fn has_reserve(number: u32, page: &[u8]) -> bool {
 /// Writes the checksum of page `number`. Returns false, and changes nothing, if the file reserves
 /// no space for it.
 #[must_use]
-pub(crate) fn seal(number: u32, page: &mut [u8]) -> bool {
+pub(crate) fn write_checksum(number: u32, page: &mut [u8]) -> bool {
     has_reserve(number, page)
         && page.split_last_chunk_mut().is_some_and(|(content, sum)| {
             *sum = crc32c::crc32c_append(number, content).to_le_bytes();
@@ -52,7 +52,7 @@ pub(crate) fn seal(number: u32, page: &mut [u8]) -> bool {
         })
 }
 
-/// Whether `page` is a sealed page `number`.
+/// Whether `page` is a checksummed page `number`.
 pub(crate) fn is_intact(number: u32, page: &[u8]) -> bool {
     has_reserve(number, page)
         && page.split_last_chunk().is_some_and(|(content, sum)| {
@@ -152,12 +152,12 @@ pub fn verify_file(path: &Path) -> Result<(), Fault> {
     })
 }
 
-/// Seals every page of a file that has no WAL and is not open in this process, and removes its
+/// Checksums every page of a file that has no WAL and is not open in this process, and removes its
 /// checksum table. Does not sync it.
 ///
 /// # Errors
 /// The file reserves no space for checksums and is unchanged, or it cannot be read or written.
-pub(crate) fn seal_file(path: &Path) -> Result<(), Fault> {
+pub(crate) fn checksum_file(path: &Path) -> Result<(), Fault> {
     let to_fault = |error| io_fault(path, &error);
     let file = File::options().read(true).write(true).open(path).map_err(to_fault)?;
     table_file::remove(path).map_err(to_fault)?;
@@ -165,7 +165,7 @@ pub(crate) fn seal_file(path: &Path) -> Result<(), Fault> {
         file.read_metered(chunk, offset).map_err(to_fault)?;
         let mut is_changed = false;
         for (number, page) in size.pages(offset, chunk).filter(|(n, page)| !is_intact(*n, page)) {
-            if !seal(number, page) {
+            if !write_checksum(number, page) {
                 return Err(Fault::Corrupt(describe_damage(path, number, page)));
             }
             is_changed = true;

@@ -175,7 +175,7 @@ impl ChecksumTable {
         self.file.get().is_none() || self.blocks.get(locate(number).0).get().is_some()
     }
 
-    /// Records that the sealed page `number` is being written to `frame` of the WAL.
+    /// Records that the checksummed page `number` is being written to `frame` of the WAL.
     pub(crate) fn record_frame(&self, frame: u32, number: u32, page: &[u8]) {
         self.frames.get(frame).store(frame_entry(number, page), Release);
     }
@@ -273,7 +273,7 @@ pub(crate) fn locate(number: u32) -> (u32, usize) {
     (u32::try_from(number / BLOCK_PAGES).unwrap_or(u32::MAX), number % BLOCK_PAGES)
 }
 
-/// The checksum of a sealed page, except that it is never [`UNKNOWN`].
+/// The checksum of a checksummed page, except that it is never [`UNKNOWN`].
 pub(crate) fn page_entry(page: &[u8]) -> u32 {
     page.last_chunk().map_or(UNKNOWN, |sum| u32::from_le_bytes(*sum)).max(UNKNOWN + 1)
 }

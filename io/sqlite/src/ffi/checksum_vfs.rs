@@ -1,10 +1,10 @@
-//! The VFS through which every copy is opened. It seals and verifies pages, and supplies
+//! The VFS through which every copy is opened. It writes and verifies checksums, and supplies
 //! [inputs].
 //!
 //! SQLite is patched (`io/sqlite-sys/patches`) to announce each page that it has read or is about to
 //! write, in the database file or the WAL, through a file control on the database file. Other VFSs
 //! ignore these controls. Unlike `xRead` and `xWrite`, they know which page SQLite expects, and
-//! they precede the WAL's frame checksums. A checkpoint verifies a page and never seals it again.
+//! they precede the WAL's frame checksums. A checkpoint verifies a page and never checksums it again.
 //! Further controls keep the copy's [`ChecksumTable`] in step with the WAL.
 
 use std::cell::RefCell;
@@ -27,7 +27,7 @@ use crate::files::read_ahead::ReadAhead;
 const NAME: &CStr = c"quorate-checksums";
 
 // The file controls that the patches add.
-const SEAL: c_int = 0x5155_0001;
+const WRITE_CHECKSUM: c_int = 0x5155_0001;
 const VERIFY: c_int = 0x5155_0002;
 const CHECKPOINT: c_int = 0x5155_0003;
 const READ_PAGE: c_int = 0x5155_0004;
@@ -321,7 +321,7 @@ unsafe extern "C" fn file_control(
         }
         return ffi::SQLITE_OK;
     }
-    if !matches!(op, SEAL | VERIFY | CHECKPOINT | VERIFY_VERSION..=RESTART) {
+    if !matches!(op, WRITE_CHECKSUM | VERIFY | CHECKPOINT | VERIFY_VERSION..=RESTART) {
         let inner = METHODS.get().and_then(|methods| methods.inner.xFileControl);
         // SAFETY: forwards SQLite's arguments to the file's original method.
         return inner.map_or(ffi::SQLITE_NOTFOUND, |inner| unsafe { inner(file, op, argument) });
@@ -346,7 +346,7 @@ unsafe fn handle_event(table: &ChecksumTable, op: c_int, event: Event) -> c_int 
     }
     let mut is_valid = true;
     match op {
-        SEAL => is_valid = checksum::seal(number, page()),
+        WRITE_CHECKSUM => is_valid = checksum::write_checksum(number, page()),
         VERIFY => is_valid = checksum::is_intact(number, page()),
         VERIFY_VERSION if frame > 0 => is_valid = table.matches_frame(frame, number, page()),
         VERIFY_VERSION if !table.is_in_memory(number) && cached_reads::refuse() => {

@@ -30,7 +30,7 @@ pub(super) fn convert(path: &Path) -> Result<(), AdoptError> {
         Ok(std::fs::rename(&rebuilt, path).map_err(|error| io_fault(path, &error))?)
     });
     result.inspect_err(|_| _ = std::fs::remove_file(&rebuilt))?;
-    Ok(checksum::seal_file(path)?)
+    Ok(checksum::checksum_file(path)?)
 }
 
 fn rebuild(path: &Path, target: &Path) -> Result<(), AdoptError> {

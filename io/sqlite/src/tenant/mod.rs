@@ -9,9 +9,9 @@
 //! error of the statement.
 
 mod memory;
+mod slices;
 #[cfg(test)]
 mod tests;
-mod turns;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -25,9 +25,9 @@ use rusqlite::ffi::{SQLITE_BUSY, SQLITE_INTERRUPT, SQLITE_NOMEM};
 
 pub(crate) use self::memory::account_memory;
 pub use self::memory::{set_sql_memory_limit, sql_memory_limit, sql_memory_used};
-use self::turns::Query;
-pub use self::turns::long_queries;
-pub use self::turns::{must_yield, note_work};
+use self::slices::Query;
+pub use self::slices::long_queries;
+pub use self::slices::{must_yield, note_work};
 use crate::StatementWatch;
 use quorate_system::lock;
 
@@ -47,8 +47,8 @@ pub(crate) struct Tenant {
     memory: AtomicU64,
     /// The number of its long queries.
     long_queries: AtomicU64,
-    /// The number of the last turn that one of them has had.
-    last_turn: AtomicU64,
+    /// The number of the last slice that one of them has had.
+    last_slice: AtomicU64,
     /// The number of its spools.
     pub(crate) spools: AtomicU64,
     /// Their size in bytes.
@@ -87,7 +87,7 @@ struct Call {
     caller: Option<Arc<Caller>>,
     /// Most calls are over before they need this.
     tenant: OnceCell<Arc<Tenant>>,
-    /// `None` for the writer, which never waits for a turn because others wait for it.
+    /// `None` for the writer, which never waits for a slice because others wait for it.
     query: Option<Query>,
     /// Why the running statement was refused something.
     refusal: Option<Refusal>,
@@ -98,7 +98,7 @@ enum Refusal {
     Busy(&'static str),
     /// The statement needs more memory than it would get if no other were running.
     NeverFits,
-    /// The query was cancelled or timed out while it waited for its turn.
+    /// The query was cancelled or timed out while it waited for its slice.
     Interrupted,
 }
 
@@ -107,7 +107,7 @@ impl Call {
         self.tenant.get_or_init(|| Tenant::of(self.caller.as_deref()))
     }
 
-    /// Waits while it is another long query's turn. Returns false if the query must stop.
+    /// Waits while other long queries have the time slices. Returns false if the query must stop.
     fn pace(&mut self, is_known_long: bool) -> bool {
         let Self { caller, tenant, query: Some(query), refusal } = self else { return true };
         let tenant = || Arc::clone(tenant.get_or_init(|| Tenant::of(caller.as_deref())));

@@ -82,7 +82,7 @@ fn queries_that_ignore_their_interrupt_hold_up_only_their_own_user() {
     let (started, blocker) = (Barrier::new(2), Mutex::new(()));
     thread::scope(|scope| {
         let blocked = lock(&blocker);
-        for _ in 0..turns::computing_max() {
+        for _ in 0..slices::computing_max() {
             let (watch, run) = query("stuck");
             scope.spawn(|| {
                 run(&|| {

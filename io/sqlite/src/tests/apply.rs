@@ -14,7 +14,7 @@ fn filled() -> Copies {
 /// Modifies the follower's file directly with `tamper_sql`, then applies the owner's `statement` to it.
 fn diverge(tamper_sql: &str, statement: &str) -> (Copies, Fault) {
     let mut copies = filled();
-    open_sealing(copies.follower.path()).execute_batch(tamper_sql).unwrap();
+    open_checksumming(copies.follower.path()).execute_batch(tamper_sql).unwrap();
     reopen(&mut copies.follower);
     let executed = copies.execute(&[statement]);
     copies.owner.commit(at(3), &[]).unwrap();

@@ -221,7 +221,7 @@ fn partly_checkpointed() -> (TempDir, PathBuf, usize) {
     let reader = copies.owner.view().unwrap();
     let durable = fs::read(with_suffix(copies.owner.path(), "-wal")).unwrap().len();
     (0..3).for_each(|_| drop(copies.run(&["INSERT INTO t VALUES(1)"])));
-    open_sealing(copies.owner.path()).execute_batch("PRAGMA wal_checkpoint(PASSIVE)").unwrap();
+    open_checksumming(copies.owner.path()).execute_batch("PRAGMA wal_checkpoint(PASSIVE)").unwrap();
     drop(reader);
     let (dir, path) = close(copies);
     (dir, path, durable)
@@ -260,7 +260,7 @@ fn wal_with_a_hole_after_the_checkpointed_frame_is_recovered() {
 }
 
 #[test]
-fn spilled_and_rolled_back_pages_are_sealed_and_survive_recovery() {
+fn spilled_and_rolled_back_pages_are_checksummed_and_survive_recovery() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     copies.owner.executor.conn.execute_batch("PRAGMA cache_size = 20").unwrap();
     copies.run(&[FILL]);
@@ -280,12 +280,12 @@ fn spilled_and_rolled_back_pages_are_sealed_and_survive_recovery() {
 
 /// Auto-vacuum moves and frees pages that have never been written.
 #[test]
-fn every_page_is_sealed_after_random_changes_of_the_layout() {
+fn every_page_is_checksummed_after_random_changes_of_the_layout() {
     for (mode, cache) in [(0, 10), (1, 10), (1, 2000), (2, 10), (2, 2000)] {
         let copies = Copies::restored(&format!(
             "PRAGMA page_size = 1024; PRAGMA auto_vacuum = {mode}; CREATE TABLE t0(a)"
         ));
-        let conn = open_sealing(copies.owner.path());
+        let conn = open_checksumming(copies.owner.path());
         conn.execute_batch(&format!("PRAGMA cache_size = {cache}; PRAGMA synchronous = OFF"))
             .unwrap();
         let mut state = 0_u32;
@@ -368,13 +368,13 @@ fn names_of_another_application_are_kept_unless_an_index_needs_them() {
 }
 
 #[test]
-fn file_without_reserved_space_is_never_sealed() {
+fn file_without_reserved_space_is_never_checksummed() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("plain.db");
     open_plain(&path).execute_batch(&format!("CREATE TABLE t(a); {FILL}")).unwrap();
     let before = fs::read(&path).unwrap();
-    assert_corrupt(checksum::seal_file(&path), "not a Quorate copy");
-    assert!(open_sealing(&path).execute_batch("DELETE FROM t").is_err());
+    assert_corrupt(checksum::checksum_file(&path), "not a Quorate copy");
+    assert!(open_checksumming(&path).execute_batch("DELETE FROM t").is_err());
     assert_eq!(fs::read(&path).unwrap(), before);
 }
 
@@ -385,7 +385,7 @@ fn lock_page_is_skipped() {
     let pages = (1_u32 << 30) / 4096 - 1;
     edit(&path, |bytes| {
         bytes[28..32].copy_from_slice(&pages.to_be_bytes());
-        assert!(checksum::seal(1, &mut bytes[..PAGE]));
+        assert!(checksum::write_checksum(1, &mut bytes[..PAGE]));
     });
     fs::remove_file(with_suffix(&path, "-checksums")).unwrap();
     let file = File::options().read(true).write(true).open(&path).unwrap();
@@ -410,7 +410,7 @@ fn index_that_contradicts_its_table_fails_a_scrub_and_a_donation() {
         let at = memchr::memmem::rfind(bytes, b"pay-0000100").unwrap();
         bytes[at + 8] = b'9';
     });
-    checksum::seal_file(&path).unwrap();
+    checksum::checksum_file(&path).unwrap();
     assert_corrupt(scrub(&path), "row ? missing from index");
     assert_corrupt(check_copy_pages(&path, || true), "missing from index");
 }
@@ -428,7 +428,7 @@ fn content_that_every_copy_has_does_not_fail_a_scrub() {
     let path = copies.owner.path();
     let stricter = "PRAGMA writable_schema = ON; PRAGMA schema_version = 99;
         UPDATE sqlite_schema SET sql = replace(sql, '> 0), b', '> 5), b NOT NULL')";
-    open_sealing(path).execute_batch(stricter).unwrap();
+    open_checksumming(path).execute_batch(stricter).unwrap();
     let report = open_plain(path).query_row("PRAGMA integrity_check", [], |row| row.get(0));
     assert_ne!(report, Ok("ok".to_owned()));
     copies.owner.view().unwrap().scrub().unwrap();
@@ -461,7 +461,7 @@ fn failed_read_does_not_make_an_intact_copy_corrupt() {
     let mut reports = String::new();
     // From some read on, all of them fail.
     for reads in 0..20 {
-        let conn = open_sealing(&path);
+        let conn = open_checksumming(&path);
         conn.execute_batch("PRAGMA table_list").unwrap();
         match only_cached(reads, || check_integrity(&conn)).0 {
             Err(Fault::Io(text)) => reports += &text,
@@ -479,7 +479,7 @@ fn failed_integrity_check_does_not_name_the_data_directory() {
     fs::rename(closed, &path).unwrap();
     let orphan = "CREATE TABLE t(a); PRAGMA writable_schema = ON;
         DELETE FROM sqlite_schema WHERE name = 't'";
-    open_sealing(&path).execute_batch(orphan).unwrap();
+    open_checksumming(&path).execute_batch(orphan).unwrap();
     let Err(Fault::Corrupt(text)) = scrub(&path) else { panic!("a page is never used") };
     assert!(text.starts_with("shards/copy.sqlite fails its integrity check"), "{text}");
 }

@@ -136,7 +136,7 @@ fn spooled_transaction_is_normalized() {
 fn chunks_detect_different_stored_values() {
     let mut copies = spooling(&["CREATE TABLE t(a, s AS (a + 1) STORED)"]);
     copies.run_large(&[&fill("t(a)", "i", 5_000)]);
-    open_sealing(copies.follower.path())
+    open_checksumming(copies.follower.path())
         .execute_batch(
             "PRAGMA writable_schema = ON;
              UPDATE sqlite_schema SET sql = replace(sql, 'a + 1', 'a + 2') WHERE name = 't';

@@ -25,7 +25,7 @@ fn table(path: &Path) -> PathBuf {
 }
 
 fn checkpoint(path: &Path) {
-    open_sealing(path).execute_batch("PRAGMA wal_checkpoint(PASSIVE)").unwrap();
+    open_checksumming(path).execute_batch("PRAGMA wal_checkpoint(PASSIVE)").unwrap();
 }
 
 /// Writes in place, as a disk would. Closing the file would release SQLite's locks on it.
@@ -167,7 +167,8 @@ fn fill(rows: u32) -> String {
 fn lost_overwrite_of_a_spilled_frame_fails_the_commit() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)", &fill(800)]);
     copies.owner.release_idle_resources().unwrap();
-    let (conn, wal) = (open_sealing(copies.owner.path()), with_suffix(copies.owner.path(), "-wal"));
+    let (conn, wal) =
+        (open_checksumming(copies.owner.path()), with_suffix(copies.owner.path(), "-wal"));
     let update = "UPDATE t SET a = randomblob(900)";
     conn.execute_batch(&format!("PRAGMA cache_size = 20; BEGIN; {update}")).unwrap();
     let old = fs::read(&wal).unwrap();
@@ -225,7 +226,7 @@ fn table_that_cannot_be_saved_stops_no_checkpoint_and_is_saved_by_the_next() {
     let (_dir, path) = close(copies);
     let (offset, mut page) = page_with(&path, "has-100");
     page[1000] = 1;
-    assert!(crate::checksum::seal(u32::try_from(offset / PAGE + 1).unwrap(), &mut page));
+    assert!(crate::checksum::write_checksum(u32::try_from(offset / PAGE + 1).unwrap(), &mut page));
     overwrite(&path, offset, &page);
     assert_corrupt(scrub(&path), OLD);
 }

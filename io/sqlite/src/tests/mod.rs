@@ -55,7 +55,7 @@ use tempfile::TempDir;
 
 use super::files::open::with_suffix;
 use super::{SqliteEngine, SqliteReader};
-use crate::testing::{at, open_plain, open_sealing, transaction};
+use crate::testing::{at, open_checksumming, open_plain, transaction};
 
 const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";

@@ -235,7 +235,7 @@ fn pages_that_were_read_ahead_do_not_outlast_their_snapshot() {
     // The first scan leaves the last row's page in its block.
     for (n, rows) in [(1, "rowid <= 50"), (2, "rowid = 50")] {
         copies.run(&["UPDATE t SET n = n + 1"]);
-        let conn = open_sealing(copies.owner.path());
+        let conn = open_checksumming(copies.owner.path());
         let left = |row: &rusqlite::Row<'_>| Ok(row.get::<_, i64>(1)? - row.get::<_, i64>(2)?);
         assert_eq!(conn.query_row("PRAGMA wal_checkpoint", [], left), Ok(0));
         let scan = transaction(&[&format!("SELECT min(n) FROM t WHERE {rows}")]);

@@ -15,7 +15,7 @@ fn write_with_expression(copy: &SqliteEngine, from: &str, to: &str, sql: &str) {
              PRAGMA writable_schema = RESET;"
         )
     };
-    let conn = open_sealing(copy.path());
+    let conn = open_checksumming(copy.path());
     conn.execute_batch(&format!("{} {sql}; {}", edit(from, to), edit(to, from))).unwrap();
 }
 
@@ -32,7 +32,7 @@ fn followers_take_stored_values_from_the_owner() {
         ]);
         let edit = "PRAGMA writable_schema = ON;
             UPDATE sqlite_schema SET sql = replace(sql, 'a + 1', 'a + 2'); PRAGMA writable_schema = RESET";
-        open_sealing(copies.follower.path()).execute_batch(edit).unwrap();
+        open_checksumming(copies.follower.path()).execute_batch(edit).unwrap();
         reopen(&mut copies.follower);
         for write in [
             "INSERT INTO t(k, a) VALUES(1, 10), (2, 20), (3, 30)",
@@ -361,7 +361,7 @@ fn a_committed_index_mismatch_fails_the_statement_and_reindex_repairs_it() {
 /// A closed copy whose rows were inserted by an engine in which `a * 2` is `a * 3`.
 fn written_by_another_engine(directory: &tempfile::TempDir, script: &str) -> std::path::PathBuf {
     let copy = SqliteEngine::create(&directory.path().join("copy.sqlite")).unwrap();
-    open_sealing(copy.path()).execute_batch(script).unwrap();
+    open_checksumming(copy.path()).execute_batch(script).unwrap();
     let write = "INSERT INTO t VALUES (1), (2); UPDATE _quorate_meta SET engine = 'another'";
     write_with_expression(&copy, "a * 2", "a * 3", write);
     copy.path().to_owned()

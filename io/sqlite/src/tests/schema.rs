@@ -385,7 +385,7 @@ fn followers_do_not_validate_rows_when_a_constraint_is_added() {
     ] {
         let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
         // Only the follower has this row, so any scan there would reject the constraint.
-        let observer = open_sealing(copies.follower.path());
+        let observer = open_checksumming(copies.follower.path());
         let violation = "INSERT INTO t(a) VALUES(NULL)";
         observer.execute(violation, []).unwrap();
         copies.outcome(&[&format!("ALTER TABLE t {alter}")]).unwrap();

@@ -31,7 +31,7 @@ pub(super) struct Slots {
 #[derive(Debug, Default)]
 struct State {
     last_id: u64,
-    hosts: HashMap<Source, Host>,
+    sources: HashMap<Source, SourceState>,
     /// The number of authenticated connections.
     authenticated: u64,
     /// Their number for each user.
@@ -40,7 +40,7 @@ struct State {
 }
 
 #[derive(Debug, Default)]
-struct Host {
+struct SourceState {
     open: u32,
     /// Oldest first, with the time of acceptance and the signal to close.
     anonymous: BTreeMap<u64, (Instant, watch::Sender<bool>)>,
@@ -59,7 +59,7 @@ impl Slots {
     /// Waits for a slot. Returns `None` if `from` is a remote host with three quarters of them.
     pub(super) async fn acquire(self: &Arc<Self>, from: IpAddr) -> Option<Slot> {
         let host = Source::from(from);
-        let open = self.state().hosts.get(&host).map_or(0, |host| host.open);
+        let open = self.state().sources.get(&host).map_or(0, |host| host.open);
         if open >= self.limit / 4 * 3 && !from.to_canonical().is_loopback() {
             return None;
         }
@@ -78,7 +78,7 @@ impl Slots {
         let mut state = self.state();
         state.last_id += 1;
         let id = state.last_id;
-        let entry = state.hosts.entry(host).or_default();
+        let entry = state.sources.entry(host).or_default();
         entry.open += 1;
         entry.anonymous.insert(id, (Instant::now(), evict));
         let (slots, is_authenticated, user) = (Arc::clone(self), false.into(), Mutex::default());
@@ -88,7 +88,7 @@ impl Slots {
     /// Closes the oldest anonymous connection of the host that has the most.
     fn evict(&self, now: Instant) {
         let mut state = self.state();
-        let most = state.hosts.iter_mut().max_by_key(|(_, host)| host.anonymous.len());
+        let most = state.sources.iter_mut().max_by_key(|(_, host)| host.anonymous.len());
         let Some((source, host)) = most else { return };
         let oldest = host.anonymous.first_entry().filter(|it| now - it.get().0 >= GRACE);
         let Some((source, oldest)) = oldest.map(|oldest| (*source, oldest.remove())) else {
@@ -139,7 +139,7 @@ impl Slot {
             *self.user.lock().unwrap_or_else(PoisonError::into_inner) = Some(user.to_owned());
         }
         state.authenticated += 1;
-        state.hosts.entry(self.host).or_default().anonymous.remove(&self.id);
+        state.sources.entry(self.host).or_default().anonymous.remove(&self.id);
         self.is_authenticated.store(true, Ordering::Relaxed);
         true
     }
@@ -161,11 +161,11 @@ impl Drop for Slot {
         {
             state.users.insert(user, held - 1);
         }
-        let host = state.hosts.entry(self.host).or_default();
+        let host = state.sources.entry(self.host).or_default();
         host.anonymous.remove(&self.id);
         host.open -= 1;
         if host.open == 0 {
-            state.hosts.remove(&self.host);
+            state.sources.remove(&self.host);
         }
     }
 }
@@ -189,7 +189,7 @@ mod tests {
             assert!(acquire(&slots, "2001:db8:0:1::1").is_some(), "a different /64 prefix");
         }
         assert!([(); 4].map(|()| acquire(&slots, "127.0.0.1")).iter().all(Option::is_some));
-        assert!(slots.state().hosts.is_empty());
+        assert!(slots.state().sources.is_empty());
     }
 
     #[tokio::test]

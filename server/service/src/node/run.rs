@@ -55,7 +55,7 @@ async fn leave_when_drained(app: App) {
 }
 
 /// The program that runs a node.
-struct Host<'a, F> {
+struct Embedder<'a, F> {
     /// Called once the node has its directory and its ports.
     prepared: F,
     progress: &'a watch::Sender<Progress>,
@@ -74,7 +74,7 @@ pub(super) fn run(
     set_process_limits(&settings)?;
     let progress = &watch::Sender::new(Progress::Starting);
     let temporary = directory.as_ref().map(|it| it.path().to_owned());
-    let result = on_runtimes(&settings, Host { prepared, progress, temporary });
+    let result = on_runtimes(&settings, Embedder { prepared, progress, temporary });
     drop(directory);
     progress.send_replace(Progress::Ended(result.clone()));
     result
@@ -102,7 +102,7 @@ fn set_process_limits(settings: &Settings) -> Result<(), Error> {
 
 fn on_runtimes(
     args: &Settings,
-    host: Host<'_, impl FnOnce(Node) -> Result<(), Error>>,
+    embedder: Embedder<'_, impl FnOnce(Node) -> Result<(), Error>>,
 ) -> Result<(), Error> {
     // Peer links and timers have this thread to themselves, so that no number of clients can delay
     // a heartbeat. Short reads run on the clients' threads, so there is one for each core.
@@ -113,7 +113,7 @@ fn on_runtimes(
     let result = peers.block_on(async {
         // Start the first blocking thread of each runtime while that is certainly possible.
         let _ = tokio::join!(peers.spawn_blocking(|| ()), clients.spawn_blocking(|| ()));
-        node(args, clients.handle(), host).await
+        node(args, clients.handle(), embedder).await
     });
     // Do not wait for background file work, which can take hours and is redone at the next start.
     clients.shutdown_background();
@@ -136,7 +136,7 @@ fn build_runtime(builder: &mut Builder) -> Result<tokio::runtime::Runtime, Error
 async fn node(
     args: &Settings,
     clients: &tokio::runtime::Handle,
-    host: Host<'_, impl FnOnce(Node) -> Result<(), Error>>,
+    embedder: Embedder<'_, impl FnOnce(Node) -> Result<(), Error>>,
 ) -> Result<(), Error> {
     let mut config = setup::prepare(args)?;
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
@@ -158,7 +158,7 @@ async fn node(
     let certificate = tls;
     let tls = certificate.as_ref().map(Tls::acceptor).transpose()?;
     let listeners = Listeners { handle, http_listener, client_listener, tls, certificate, clients };
-    let result = run_identities(config, dir, (&data, &info_file), listeners, inbox, host).await;
+    let result = run_identities(config, dir, (&data, &info_file), listeners, inbox, embedder).await;
     // After an error, the file may not have been removed yet.
     info_file.remove();
     result
@@ -184,7 +184,7 @@ async fn run_identities(
     (data, file): (&Path, &Arc<NodeInfoFile>),
     listeners: Listeners<'_>,
     mut inbox: Inbox,
-    host: Host<'_, impl FnOnce(Node) -> Result<(), Error>>,
+    embedder: Embedder<'_, impl FnOnce(Node) -> Result<(), Error>>,
 ) -> Result<(), Error> {
     let Listeners { handle, mut http_listener, mut client_listener, tls, certificate, clients } =
         listeners;
@@ -211,7 +211,7 @@ async fn run_identities(
     .map_err(Error::refused)?;
     let (pipes, piped) = mpsc::unbounded_channel();
     let mut piped = Some(piped);
-    (host.prepared)(Node(Arc::new(Shared {
+    (embedder.prepared)(Node(Arc::new(Shared {
         app: app.clone(),
         info_file: Arc::clone(file),
         tls: certificate.clone(),
@@ -219,8 +219,8 @@ async fn run_identities(
         http,
         client,
         pipes,
-        progress: host.progress.subscribe(),
-        temporary: host.temporary,
+        progress: embedder.progress.subscribe(),
+        temporary: embedder.temporary,
     })))?;
     let own_defaults = app.own_defaults.get_or_init(|| config.own_defaults.clone());
     tokio::spawn(own_defaults.clone().log_when_joined(app.handle.clone()));
@@ -272,7 +272,7 @@ async fn run_identities(
             let serve = native::serve_in_process(piped, app.clone(), stop_rx.clone());
             servers.spawn_on(serve, clients);
         }
-        host.progress.send_replace(Progress::Serving);
+        embedder.progress.send_replace(Progress::Serving);
         let RunOutcome { reason, name, dir: released } = runtime.run(&mut inbox).await;
         dir = released;
         if let StopReason::Recovered { snapshot } = &reason {

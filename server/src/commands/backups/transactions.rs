@@ -115,7 +115,7 @@ fn last_write(history: &History) -> WallTime {
     let segments = history.catalog.segments.iter();
     let with_times = segments.clone().map(|it| it.committed).max().filter(|it| it.0 > 0);
     with_times
-        .or(segments.map(|it| it.sealed).max())
+        .or(segments.map(|it| it.closed).max())
         .unwrap_or_else(quorate_backup_store::wall_clock)
 }
 

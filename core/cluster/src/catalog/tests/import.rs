@@ -20,7 +20,7 @@ fn imported(name: &str, id: u128) -> ImportedDatabase {
     }
 }
 
-fn reservation(attempt: ImportAttempt, names: &[&str]) -> ImportReservation {
+fn reservation(attempt: ReservationOrder, names: &[&str]) -> ImportReservation {
     let databases = names.iter().zip(1..).map(|(name, id)| imported(name, id)).collect();
     ImportReservation {
         importer: IMPORTER,
@@ -35,11 +35,11 @@ fn reserve(request: &ImportReservation) -> ConfigCommand {
     ConfigCommand::Reserve { cluster: SOURCE, reservation: Box::new(request.clone()) }
 }
 
-fn reserve_names(attempt: ImportAttempt, names: &[&str]) -> ConfigCommand {
+fn reserve_names(attempt: ReservationOrder, names: &[&str]) -> ConfigCommand {
     reserve(&reservation(attempt, names))
 }
 
-fn release(attempt: ImportAttempt) -> ConfigCommand {
+fn release(attempt: ReservationOrder) -> ConfigCommand {
     ConfigCommand::Release { cluster: SOURCE, attempt }
 }
 

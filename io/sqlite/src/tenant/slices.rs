@@ -1,16 +1,16 @@
-//! Lets long queries take turns, so that they leave cores for everything else.
+//! Lets long queries share time slices, so that they leave cores for everything else.
 //!
 //! A query is *long* once it has used [`LONG_AFTER`] of CPU time. From then on it runs only in its
-//! turn. There is one turn per core, or one per two cores while several users are active. If
-//! queries then have to wait, each turn ends with a rest, which limits them to a third of the cores.
-//! Turns go round among the users, and among the queries of each.
+//! slice. There is one slice per core, or one per two cores while several users are active. If
+//! queries then have to wait, each slice ends with a rest, which limits them to a third of the cores.
+//! Slices go round among the users, and among the queries of each.
 //!
 //! Many short queries take as much as a long one. So while several users are active, all queries of
 //! a [busy](Backlog) user are long from their start.
 //!
-//! A query cannot give up its turn, or become long, within one call of an SQL function. So a user's
+//! A query cannot give up its slice, or become long, within one call of an SQL function. So a user's
 //! queries also [compute](computing_max) on a limited number of threads, whether or not they have
-//! been cancelled. A further query is long from its start, and gets no turn until one of them stops.
+//! been cancelled. A further query is long from its start, and gets no slice until one of them stops.
 //!
 //! Thread priorities would be simpler, but a query would then also yield to every other process,
 //! and an unprivileged thread cannot get its priority back.
@@ -32,8 +32,8 @@ use quorate_system::lock;
 /// The CPU time of a query is measured only after this long, because that takes a system call.
 const MEASURED_AFTER: Duration = Duration::from_millis(2);
 const LONG_AFTER: Duration = Duration::from_millis(10);
-const TURN: Duration = Duration::from_millis(20);
-/// A query that keeps its turn for this long no longer counts. It may be waiting for a hung disk.
+const SLICE: Duration = Duration::from_millis(20);
+/// A query that keeps its slice for this long no longer counts. It may be waiting for a hung disk.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 /// How often a waiting query checks whether it has been interrupted.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,8 +67,8 @@ pub fn long_queries() -> u64 {
     LONG_QUERIES.load(Ordering::Relaxed)
 }
 
-/// How many queries of one user may run at once, without those that wait for a turn. This exceeds
-/// the number of turns, so that long queries which take theirs never hold up short ones.
+/// How many queries of one user may run at once, without those that wait for a slice. This exceeds
+/// the number of slices, so that long queries which take theirs never hold up short ones.
 pub(super) fn computing_max() -> usize {
     2 * quorate_system::cores().max(2)
 }
@@ -86,7 +86,7 @@ fn note_user(name: Option<&str>) {
     }
 }
 
-/// Whether a query of this user should let those of others go first: it would have to wait for a turn,
+/// Whether a query of this user should let those of others go first: it would have to wait for a slice,
 /// or be refused, which also takes a while.
 pub fn must_yield(caller: Option<&Caller>) -> bool {
     let is_busy = |it: &Caller| lock(&SCHEDULE).is_busy(it.name(), Instant::now());
@@ -106,7 +106,7 @@ struct Schedule {
     short: Vec<Arc<Caller>>,
     /// By user. Empty ones are removed when another is added.
     backlogs: BTreeMap<String, Backlog>,
-    /// Numbers both queries and turns.
+    /// Numbers both queries and slices.
     last_number: u64,
     /// Until when several users count as active.
     shared_until: Option<Instant>,
@@ -132,17 +132,17 @@ impl Backlog {
 struct LongQuery {
     tenant: Arc<Tenant>,
     thread: Thread,
-    /// When its turn began; `None` while it waits.
-    turn: Option<Instant>,
-    /// The number of its last turn.
-    last_turn: u64,
+    /// When its slice began; `None` while it waits.
+    slice: Option<Instant>,
+    /// The number of its last slice.
+    last_slice: u64,
 }
 
 impl Schedule {
     /// The user of each query that is running, and not waiting.
     fn computing(&self) -> impl Iterator<Item = &str> {
-        let with_turn = self.queries.values().filter(|query| query.turn.is_some());
-        let long = with_turn.filter_map(|query| query.tenant.name.as_deref());
+        let with_slice = self.queries.values().filter(|query| query.slice.is_some());
+        let long = with_slice.filter_map(|query| query.tenant.name.as_deref());
         long.chain(self.short.iter().map(|caller| caller.name()))
     }
 
@@ -169,7 +169,7 @@ impl Schedule {
             self.short.swap_remove(index);
         }
         if was_at_limit {
-            self.assign_turns();
+            self.assign_slices();
         }
     }
 
@@ -181,37 +181,38 @@ impl Schedule {
         self.shared_until.is_some_and(|until| now < until)
     }
 
-    /// For how long a query keeps its turn without using it.
-    fn rest_after_turn(&mut self, number: u64) -> Option<Duration> {
-        let (began, now) = (self.queries.get(&number)?.turn?, Instant::now());
-        let is_contended = self.queries.values().any(|query| query.turn.is_none());
-        // With one turn per two cores, a rest of half the turn leaves 1/2 * 2/3 = 1/3 of the cores
+    /// For how long a query keeps its slice without using it.
+    fn rest_after_slice(&mut self, number: u64) -> Option<Duration> {
+        let (began, now) = (self.queries.get(&number)?.slice?, Instant::now());
+        let is_contended = self.queries.values().any(|query| query.slice.is_none());
+        // With one slice per two cores, a rest of half the slice leaves 1/2 * 2/3 = 1/3 of the cores
         // in use.
         (is_contended && self.is_shared(now)).then(|| ((now - began) / 2).min(POLL_INTERVAL))
     }
 
-    /// Gives the free turns to the queries that have waited longest.
-    fn assign_turns(&mut self) {
+    /// Gives the free slices to the queries that have waited longest.
+    fn assign_slices(&mut self) {
         let now = Instant::now();
-        let turns = if self.is_shared(now) {
+        let slices = if self.is_shared(now) {
             quorate_system::cores().div_ceil(2)
         } else {
             quorate_system::cores()
         };
-        let began = self.queries.values().filter_map(|query| query.turn);
-        for _ in began.filter(|began| now - *began < OVERDUE_AFTER).count()..turns {
+        let began = self.queries.values().filter_map(|query| query.slice);
+        for _ in began.filter(|began| now - *began < OVERDUE_AFTER).count()..slices {
             let at_limit = Vec::from_iter(self.computing().filter(|user| !self.may_compute(user)));
             let waiting = self.queries.iter().filter(|(_, query)| {
-                query.turn.is_none()
+                query.slice.is_none()
                     && query.tenant.name.as_deref().is_none_or(|user| !at_limit.contains(&user))
             });
-            let next = waiting
-                .min_by_key(|(_, it)| (it.tenant.last_turn.load(Ordering::Relaxed), it.last_turn));
+            let next = waiting.min_by_key(|(_, it)| {
+                (it.tenant.last_slice.load(Ordering::Relaxed), it.last_slice)
+            });
             let next = next.map(|(number, _)| *number);
             let Some(next) = next.and_then(|number| self.queries.get_mut(&number)) else { return };
             self.last_number += 1;
-            (next.turn, next.last_turn) = (Some(now), self.last_number);
-            next.tenant.last_turn.store(self.last_number, Ordering::Relaxed);
+            (next.slice, next.last_slice) = (Some(now), self.last_number);
+            next.tenant.last_slice.store(self.last_number, Ordering::Relaxed);
             note_user(next.tenant.name.as_deref());
             next.thread.unpark();
         }
@@ -239,7 +240,7 @@ impl Query {
         Self { watch, next_check, cpu_time: None, number: None, short: None, charged: None }
     }
 
-    /// Counts the query against the threads of `caller`. Returns false if it must wait for a turn.
+    /// Counts the query against the threads of `caller`. Returns false if it must wait for a slice.
     pub(super) fn try_start(&mut self, caller: &Arc<Caller>) -> bool {
         if self.short.is_some() || self.number.is_some() {
             return true;
@@ -247,10 +248,10 @@ impl Query {
         let (mut schedule, now) = (lock(&SCHEDULE), Instant::now());
         self.charged = Some((Arc::clone(caller), now));
         // A short query must not be refused because there are too many long ones.
-        let takes_turns = long_queries() < MANY_LONG_QUERIES
+        let takes_slices = long_queries() < MANY_LONG_QUERIES
             && schedule.is_shared(now)
             && schedule.is_busy(caller.name(), now);
-        if schedule.may_compute(caller.name()) && !takes_turns {
+        if schedule.may_compute(caller.name()) && !takes_slices {
             schedule.short.push(Arc::clone(caller));
             self.short = Some(Arc::clone(caller));
         }
@@ -263,7 +264,7 @@ impl Query {
         }
     }
 
-    /// Waits for the query's turn, if it needs one.
+    /// Waits for the query's slice, if it needs one.
     pub(super) fn pace(
         &mut self,
         is_long: bool,
@@ -286,20 +287,20 @@ impl Query {
         let number = self.number.ok_or(Refusal::Busy(too_many))?;
         self.leave_short();
         self.watch.set_waiting(true);
-        self.wait_for_turn(number);
+        self.wait_for_slice(number);
         self.watch.set_waiting(false);
-        self.next_check = Instant::now() + TURN;
+        self.next_check = Instant::now() + SLICE;
         if self.watch.is_timed_out() { Err(Refusal::Interrupted) } else { Ok(()) }
     }
 
-    fn wait_for_turn(&self, number: u64) {
-        let rest = lock(&SCHEDULE).rest_after_turn(number);
+    fn wait_for_slice(&self, number: u64) {
+        let rest = lock(&SCHEDULE).rest_after_slice(number);
         thread::sleep(rest.unwrap_or_default());
         let mut schedule = lock(&SCHEDULE);
-        schedule.queries.entry(number).and_modify(|query| query.turn = None);
+        schedule.queries.entry(number).and_modify(|query| query.slice = None);
         loop {
-            schedule.assign_turns();
-            if schedule.queries[&number].turn.is_some() || self.watch.is_timed_out() {
+            schedule.assign_slices();
+            if schedule.queries[&number].slice.is_some() || self.watch.is_timed_out() {
                 return;
             }
             drop(schedule);
@@ -317,7 +318,7 @@ fn register(tenant: Arc<Tenant>) -> Option<u64> {
         add(&LONG_QUERIES, 1);
         schedule.last_number += 1;
         let (number, thread) = (schedule.last_number, thread::current());
-        schedule.queries.insert(number, LongQuery { tenant, thread, turn: None, last_turn: 0 });
+        schedule.queries.insert(number, LongQuery { tenant, thread, slice: None, last_slice: 0 });
         number
     })
 }
@@ -334,7 +335,7 @@ impl Drop for Query {
             add(&query.tenant.long_queries, -1);
             add(&LONG_QUERIES, -1);
         }
-        schedule.assign_turns();
+        schedule.assign_slices();
     }
 }
 
