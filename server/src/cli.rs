@@ -1,14 +1,11 @@
-//! The top-level command-line parser and the arguments that subcommands share.
+//! The top-level command-line parser.
 //!
 //! Doc comments on clap types, here and in [`crate::commands`], are the `--help` text.
 
-mod target;
-mod variables;
-
+use crate::output::print;
+use clap::CommandFactory as _;
 use clap::{Parser, Subcommand};
 
-pub(crate) use self::target::{SERVICE_SETTINGS, Target, default_data_dir};
-pub(crate) use self::variables::check_variables;
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;
@@ -135,30 +132,15 @@ pub(crate) enum Command {
     },
 }
 
-/// Parses `DB` or `DB/SHARD`.
-///
-/// # Errors
-/// [`Failure::Usage`] if a name is empty or has invalid characters.
-pub(crate) fn parse_database_name(name: &str) -> Result<(&str, Option<&str>), Failure> {
-    let (database, shard) =
-        name.split_once('/').map_or((name, None), |(db, shard)| (db, Some(shard)));
-    let is_valid = |text: &str| {
-        let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        !text.is_empty() && text.chars().all(is_valid)
-    };
-    if is_valid(database) && shard.is_none_or(is_valid) {
-        return Ok((database, shard));
-    }
-    Err(Failure::Usage(format!(
-        "invalid database name '{name}': expected DB or DB/SHARD, using letters, digits, '-' and \
-         '_'"
-    )))
+pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
+    // Buffered, because the generator panics on a write error such as a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
+    print(&String::from_utf8_lossy(&script))
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

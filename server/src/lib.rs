@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod api_client;
+mod args;
 mod cli;
 mod commands;
 mod exit;
@@ -12,7 +13,7 @@ mod test_support;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 
 use crate::cli::Command;
 #[doc(hidden)]
@@ -34,7 +35,7 @@ pub fn run() -> ExitCode {
 
 fn run_command(command: Command) -> Result<(), exit::Failure> {
     match command {
-        Command::Start(args) => commands::start::run(&args),
+        Command::Start(args) => commands::start::run(&args, &cli::Cli::command()),
         Command::Status(args) => commands::status::run(&args),
         Command::Stop(args) => commands::stop::run(&args),
         Command::Server(args) => commands::server::run(&args),
@@ -49,7 +50,7 @@ fn run_command(command: Command) -> Result<(), exit::Failure> {
         Command::Import(args) => commands::import::run(&args),
         Command::Export(args) => commands::export::run(&args),
         Command::Changes(args) => commands::changes::run(&args),
-        Command::Proxy(args) => commands::proxy::run(&args),
+        Command::Proxy(args) => commands::proxy::run(&args, &cli::Cli::command()),
         Command::Run(args) => commands::run::run(&args),
         Command::Playground(args) => commands::playground::run(&args),
         Command::Verify(args) => commands::verify::run(&args),
@@ -62,6 +63,6 @@ fn run_command(command: Command) -> Result<(), exit::Failure> {
         Command::Merge(args) => commands::merge::run(&args),
         Command::Recover(args) => commands::recover::run(&args),
         Command::NewIdentity(args) => commands::new_identity::run(&args),
-        Command::Completions { shell } => commands::completions(shell),
+        Command::Completions { shell } => cli::completions(shell),
     }
 }

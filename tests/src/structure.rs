@@ -57,6 +57,41 @@ fn each_crate_depends_only_on_the_layers_below_it() {
     check("sim/model", &["raft"]);
 }
 
+/// Checks that each module of the crate in `directory` imports only those before it in `order`.
+fn check_layers(directory: &str, order: &str) {
+    let order = Vec::from_iter(order.split_whitespace());
+    let import = regex_lite::Regex::new(r"\bcrate::(?:\{([^;]*)\}|(\w+))").unwrap();
+    let root = Path::new(ROOT).join(directory).join("src");
+    for path in sources(&root) {
+        let module = path.strip_prefix(&root).unwrap().iter().next().unwrap();
+        let module = module.to_str().unwrap().trim_end_matches(".rs");
+        if ["lib", "main", "test_support"].contains(&module) {
+            continue;
+        }
+        let layer = order.iter().position(|it| *it == module);
+        let above = &order[layer.unwrap_or_else(|| panic!("give {module} its layer")) + 1..];
+        let text = fs::read_to_string(&path).unwrap();
+        let code = text.split("mod tests {").next().unwrap().lines();
+        let code = String::from_iter(code.filter(|line| !line.trim_start().starts_with("//")));
+        for found in import.captures_iter(&code) {
+            let names = found.get(1).or(found.get(2)).unwrap().as_str();
+            for name in names.split(',').filter_map(|it| it.trim().split("::").next()) {
+                assert!(!above.contains(&name), "{} imports {name}", path.display());
+            }
+        }
+    }
+}
+
+#[test]
+fn no_module_of_the_server_imports_one_above_it() {
+    check_layers(
+        "server/service",
+        "clock counted error escape plaintext random secret_file shutdown timeouts own_defaults
+         admission advice listener api web auth gateway changes hrana native http proxy node",
+    );
+    check_layers("server", "exit output args api_client commands cli");
+}
+
 /// A skipped field reaches a local copy, but is lost when the request is forwarded.
 #[test]
 fn requests_have_no_skipped_fields() {

@@ -1,4 +1,5 @@
-//! Serves one HTTP/1 connection of a node or a proxy, and limits how long a client may take to send.
+//! Serves one HTTP/1 connection and limits how long its client may take to send, without knowing the
+//! routes.
 //!
 //! hyper is generic over the stream and the service, so its code is compiled in the crate that names
 //! those types. In the server, that would be four times: for the node and the proxy, with and without

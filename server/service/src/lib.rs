@@ -19,13 +19,14 @@
     reason = "the hidden modules are documented for contributors"
 )]
 
+mod clock;
 mod counted;
 mod error;
 mod own_defaults;
-mod request_stats;
 mod secret_file;
 #[cfg(test)]
 mod test_support;
+mod web;
 
 // The commands of the `quorate` binary share these modules. They are not a stable interface.
 #[doc(hidden)]

@@ -8,14 +8,14 @@ use quorate_node::{ClusterId, Incarnation, NodeId};
 use quorate_runtime::{Inbox, channel};
 
 use crate::auth::admin_token::AdminToken;
+use crate::gateway::remote::Remote;
 use crate::http::{App, AppState};
-use crate::proxy::{Proxy, ProxyState};
 
 /// The HTTP state of a node that is not running, and the inbox through which a test acts as it.
 pub(crate) fn app() -> (App, Inbox) {
     let (handle, inbox) = channel();
     let admin = AdminToken::load_or_generate(tempfile::tempdir().unwrap().path()).unwrap();
-    let stats = crate::request_stats::RequestStats::new(None);
+    let stats = crate::gateway::request_stats::RequestStats::new(None);
     (
         AppState::new(
             handle,
@@ -31,11 +31,11 @@ pub(crate) fn app() -> (App, Inbox) {
     )
 }
 
-/// A proxy with no reachable server. `token` is used for requests without one.
-pub(crate) fn proxy(token: Option<&str>) -> Proxy {
+/// A cluster with no reachable server. `token` is used for requests without one.
+pub(crate) fn remote(token: Option<&str>) -> std::sync::Arc<Remote> {
     let mut options = Options::new(vec![("127.0.0.1".to_owned(), 1)]);
     options.token = token.map(str::to_owned);
-    ProxyState::new(options, None, Default::default()).unwrap()
+    Remote::new(options, None, Default::default())
 }
 
 /// A cluster of one server, without users.

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_service::auth::admin_token;
 use quorate_text::Invisible;
 
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 
 /// Environment variable that is checked for a password before prompting.

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use quorate_service::api::node_info;
 use quorate_service::api::node_info::NodeInfo;
-use quorate_service::http::certificates;
+use quorate_service::listener::certificates;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::CertificateError;
 use tokio_rustls::rustls::crypto::ring;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 
 /// The verifier's error name for a CA certificate presented as a server certificate.

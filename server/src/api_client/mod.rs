@@ -24,8 +24,9 @@ use self::credentials::Authorization;
 pub(crate) use self::credentials::prompt_for_password;
 use self::endpoint::Endpoint;
 pub(crate) use self::native::NativeTarget;
+pub(crate) use self::native::connect_failure;
 use self::socket::{ConnectedFlag, Destination};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 
 /// How long to wait for a response, unless the request has a timeout of its own.

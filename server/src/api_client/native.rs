@@ -14,10 +14,11 @@ use super::Client;
 use super::credentials::resolve_token;
 use super::endpoint::{Endpoint, connect_address, running_node};
 use super::other_port::{self, Candidate, Port};
-use crate::cli::Target;
-use crate::commands::shell::connect_failure;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::terminal;
+use quorate_client::ConnectError;
+use quorate_service::native::is_version_refusal;
 
 /// How long an open port has to show that it is one of the cluster's client ports.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -216,4 +217,25 @@ fn local_node_options(data: &Path) -> Result<Options, Failure> {
     (options.tls, options.trusted_local_server) = (info.tls, Some(address));
     options.token_is_local = true;
     Ok(options)
+}
+
+/// Converts a connection error, adding advice.
+pub(crate) fn connect_failure(error: &ConnectError) -> Failure {
+    match error {
+        ConnectError::InvalidUrl { .. } | ConnectError::Tls { .. } => {
+            Failure::Usage(error.to_string())
+        }
+        ConnectError::Refused { reason } if is_version_refusal(reason) => {
+            Failure::Refused(format!("the cluster rejected this client: {reason}"))
+        }
+        ConnectError::Refused { reason } => Failure::PermissionDenied(format!(
+            "the cluster rejected this client: {reason}. Pass a user token with QUORATE_TOKEN, \
+             --token or --token-file, or use --data on a node's host"
+        )),
+        ConnectError::Resolve { .. } | ConnectError::NoServer { .. } => Failure::NoNode(format!(
+            "{error}. Check that the nodes are running (`quorate status`) and that this is their \
+             client address (`quorate start --client`, port 2424 by default)"
+        )),
+        ConnectError::Random => Failure::Refused(error.to_string()),
+    }
 }

@@ -6,7 +6,7 @@ use quorate_service::api::activity::{ActivityList, ActivityView};
 use ureq::http::Method;
 
 use crate::api_client::{Client, segment};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 

@@ -13,7 +13,7 @@ use super::db::shard_names;
 use super::partial_file::{self, already_exists};
 use super::sync::PROGRESS_TEMPLATE;
 use crate::api_client::{Client, Download};
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::progress_style;
 

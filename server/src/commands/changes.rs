@@ -23,10 +23,10 @@ use super::position_file::PositionFile;
 use super::script::literals::{blob_literal, quoted};
 use super::shell::connect::connect;
 use super::signals;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::print;
-use crate::output::terminal::{self};
+use crate::output::terminal;
 
 /// The readable form shows this many characters of a value or a statement.
 const VALUE_CHARS_MAX: usize = 60;

@@ -8,7 +8,7 @@ use super::backups::working_dir;
 use super::database_file::DatabaseSource;
 use super::{db, new_database};
 use crate::api_client::Client;
-use crate::cli::parse_database_name;
+use crate::args::parse_database_name;
 use crate::exit::Failure;
 
 /// Creates `name` with the shards of `source`, and with its settings apart from `settings`.

@@ -17,7 +17,7 @@ use super::input::TextEncoding;
 use super::usage::UsageArgs;
 use super::{clone, commit_change, db_config, new_database};
 use crate::api_client::{Client, segment};
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
 use crate::output::{print, print_json, table};

@@ -15,7 +15,7 @@ use ureq::http::Method;
 use super::db::{Switch, format_databases, read_text_file};
 use super::{print_warnings, warn_if_pending};
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
 use crate::output::{print, print_json};

@@ -10,7 +10,7 @@ use ureq::http::Method;
 use super::commit_change;
 use super::db::read_text_file;
 use crate::api_client::{Client, segment};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 

@@ -40,23 +40,13 @@ mod usage;
 pub(crate) mod user;
 pub(crate) mod verify;
 
-use clap::CommandFactory as _;
 use quorate_service::api::admin::Change;
 use quorate_service::escape::printable;
 use serde::Serialize;
 use ureq::http::Method;
 
 use crate::api_client::Client;
-use crate::cli::Cli;
 use crate::exit::Failure;
-use crate::output::print;
-
-pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
-    // Buffered, because the generator panics on a write error such as a closed pipe.
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
-    print(&String::from_utf8_lossy(&script))
-}
 
 fn print_warnings(warnings: &[String]) {
     warnings.iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));

@@ -11,7 +11,7 @@ use quorate_node::Window;
 use quorate_service::advice;
 
 use super::start::switch_to_owner;
-use crate::cli::default_data_dir;
+use crate::args::default_data_dir;
 use crate::exit::Failure;
 use crate::output::print;
 

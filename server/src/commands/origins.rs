@@ -7,7 +7,7 @@ use ureq::http::Method;
 
 use super::commit_change;
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json};
 

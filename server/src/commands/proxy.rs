@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::{ConnectError, Options};
 use quorate_service::admission::RequestSizeArgs;
-use quorate_service::http::Tls;
+use quorate_service::listener::Tls;
 use quorate_service::listener::{ListenAddress, bind_exact, raise_open_files};
 use quorate_service::proxy::ProxyState;
 use quorate_service::shutdown::Phase;
@@ -17,7 +17,7 @@ use tracing::{info, warn};
 use super::logging::LogArgs;
 use super::{logging, signals};
 use crate::api_client::NativeTarget;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 
 /// A warning is logged if no server is reachable this long after startup.
@@ -72,10 +72,10 @@ pub(crate) struct ProxyArgs {
 ///
 /// # Errors
 /// [`Failure::Usage`] for invalid flags or a port that is in use.
-pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &ProxyArgs, cli: &clap::Command) -> Result<(), Failure> {
     let (options, database) = client_options(args)?;
     let _logging = logging::start(&args.log)?;
-    crate::cli::check_variables("proxy")?;
+    crate::args::check_variables(cli, "proxy")?;
     raise_open_files();
     quorate_system::Allocator::limit_retention();
     args.request_size.apply();
@@ -107,14 +107,14 @@ async fn serve(
     let to: Vec<String> =
         options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     let lends_token = options.token.is_some();
-    let proxy = ProxyState::new(options, database, args.timeouts).map_err(Failure::refused)?;
+    let proxy = ProxyState::new(options, database, args.timeouts);
     let shutdown = proxy.shutdown.clone();
     let drain = move || {
         shutdown.advance(Phase::Announced);
         info!("shutting down after in-flight requests finish; a second signal stops immediately");
     };
     signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
-    match proxy.start_connecting().await {
+    match proxy.remote.start_connecting().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
         Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),
         Ok(()) => {}
@@ -135,7 +135,7 @@ async fn serve(
     info!(listening = %at, to = %to.join(","), lends_token, "proxy started");
     // Print the URL for callers that used port 0. A closed stdout is fine.
     let _ = writeln!(std::io::stdout(), "{scheme}://{at}");
-    let probe = proxy.clone();
+    let probe = proxy.remote.clone();
     tokio::spawn(async move {
         if let Some(reason) = probe.unreachable_reason(STARTUP_CHECK_TIMEOUT).await {
             warn!(%reason, "cluster is unavailable");

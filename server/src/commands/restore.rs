@@ -16,7 +16,7 @@ use super::database_file::DatabaseSource;
 use super::input::TextEncoding;
 use super::warn_if_pending;
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::confirm;
 use crate::output::{print, print_json};

@@ -19,7 +19,7 @@ use super::commit_change;
 use super::db::shard_path;
 use super::db_config::{format_plan, preview};
 use crate::api_client::{Client, segment};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::print;
 

@@ -49,13 +49,13 @@ pub(crate) struct Start {
 }
 
 /// Starts a node and returns when it has stopped.
-pub(crate) fn run(args: &Start) -> Result<(), Failure> {
+pub(crate) fn run(args: &Start, cli: &clap::Command) -> Result<(), Failure> {
     switch_to_owner(&args.settings.data)?;
     if let Some(parent) = args.ends_with {
         exit_with_parent(parent)?;
     }
     let _logging = logging::start(&args.log)?;
-    crate::cli::check_variables("start")?;
+    crate::args::check_variables(cli, "start")?;
     raise_open_files();
     quorate_system::Allocator::limit_retention();
     let (failed, failure) = mpsc::channel();

@@ -10,7 +10,7 @@ use quorate_service::api::view::StatusView;
 use quorate_service::escape::shell_quote;
 
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::status::{Screen, render, servers};
 use crate::output::{print, print_json};

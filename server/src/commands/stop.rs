@@ -8,7 +8,7 @@ use ureq::http::Method;
 
 use super::server::{POLL_INTERVAL, drain};
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 
 /// Arguments of `quorate stop`.

@@ -12,7 +12,7 @@ use quorate_service::api::maintenance::{SyncBody, SyncStarted};
 use quorate_service::api::view::StatusView;
 
 use crate::api_client::{Client, segment};
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::terminal::progress_style;
 use crate::output::{print, print_json};

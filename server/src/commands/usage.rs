@@ -6,7 +6,7 @@ use quorate_service::api::usage::UsageReport;
 
 use super::activity::{full_name, one_line};
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 

@@ -15,7 +15,7 @@ use ureq::http::Method;
 
 use super::{commit_change, print_warnings, warn_if_pending};
 use crate::api_client::{Client, prompt_for_password, segment};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 

@@ -5,7 +5,7 @@ use quorate_service::api::maintenance::{Comparison, VerifyBody};
 
 use super::db::shard_names;
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 

@@ -1,5 +1,8 @@
 //! Bodies of the routes that run SQL.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use quorate_node::sql::Value;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -143,4 +146,38 @@ pub struct OnceBody {
     /// requests. Less than `sequence`; initially 0.
     #[serde(default)]
     pub acknowledged: u64,
+}
+
+/// Maximum number of statements in a transaction.
+pub(crate) const STATEMENTS_MAX: usize = 128 * 1024;
+
+/// Converts a JSON parameter to an SQL value. The padding of base64 is optional.
+pub fn value(json: serde_json::Value) -> Result<Value, String> {
+    use serde_json::Value as Json;
+    Ok(match json {
+        Json::Null => Value::Null,
+        Json::Bool(flag) => Value::Integer(i64::from(flag)),
+        Json::Number(number) => match (number.as_i64(), number.as_f64()) {
+            (Some(integer), _) => Value::Integer(integer),
+            // Converting to a real would lose precision.
+            (None, _) if number.is_u64() => {
+                return Err(format!("{number} is larger than a 64-bit integer; pass it as text"));
+            }
+            (None, Some(real)) => Value::Real(real),
+            (None, None) => return Err(format!("{number} is neither a 64-bit integer nor a real")),
+        },
+        Json::String(text) => Value::Text(text),
+        Json::Object(object) => {
+            let text =
+                if object.len() == 1 { object.get("base64").and_then(Json::as_str) } else { None };
+            let text =
+                text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
+            Value::Blob(
+                STANDARD_NO_PAD
+                    .decode(text.trim_end_matches('='))
+                    .map_err(|error| format!("blob value is not valid base64: {error}"))?,
+            )
+        }
+        Json::Array(_) => return Err("an array is not a valid parameter value".into()),
+    })
 }

@@ -2,6 +2,7 @@
 //!
 //! The node serializes these types and the CLI deserializes them. They must never contain secrets.
 
+use quorate_node::configuration::Rights;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -22,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use super::backup::BackupView;
 use super::cluster_stats::ClusterStats;
 use super::copy_status::{CopyStatusView, copy_views};
-use crate::auth::Visibility;
 
 /// The warning, and the error for writes, while the cluster is being rebuilt from a backup.
 pub const RESTORING: &str = "the cluster accepts no writes until `quorate restore-cluster` \
@@ -455,6 +455,24 @@ impl LayoutView {
             shards: shards.cloned().collect(),
             copies: copies.cloned().collect(),
             ..*self
+        }
+    }
+}
+
+/// The databases whose names a client may learn.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Visibility<'a> {
+    All,
+    Granted(Rights<'a>),
+    Nothing,
+}
+
+impl Visibility<'_> {
+    pub(crate) fn includes(&self, database: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Granted(rights) => rights.role_on(database).is_some(),
+            Self::Nothing => false,
         }
     }
 }

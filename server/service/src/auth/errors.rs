@@ -6,11 +6,11 @@ use quorate_node::configuration::Configuration;
 use quorate_node::sql::RequestError;
 
 use super::{Denial, Need, Principal};
-use crate::http::ApiError;
+use crate::web::ApiError;
 
 /// The reason authentication failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum AuthError {
+pub(crate) enum AuthError {
     #[error(
         "remote connections are rejected because no users are configured: on the node's host, \
          run `quorate user add NAME --role admin`"
@@ -173,6 +173,6 @@ pub(super) fn denial_rejection(
     AuthRejection { status, message, retry_after: None, challenge: false }
 }
 
-pub(super) fn auth_error_response(error: &AuthError) -> Response {
+pub(crate) fn auth_error_response(error: &AuthError) -> Response {
     AuthRejection::from(error).into_response()
 }

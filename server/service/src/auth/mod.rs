@@ -14,12 +14,11 @@
 pub mod admin_token;
 mod audit;
 mod credentials;
-mod errors;
+pub(crate) mod errors;
 mod origin;
 mod passwords;
 mod principal;
 mod rate_limit;
-mod reauthorize;
 mod signed;
 mod sql_role;
 #[cfg(test)]
@@ -30,11 +29,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::extract::rejection::PathRejection;
-use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, Method, StatusCode};
-use axum::middleware::Next;
-use axum::response::{IntoResponse as _, Response};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use quorate_net::Source;
 use quorate_node::configuration::{Caller, Configuration, HostState, PasswordHash, UserRole};
 use quorate_node::sql::RequestError;
@@ -47,22 +43,18 @@ use self::errors::{AuthError, auth_error_response, denial_rejection};
 pub(crate) use self::origin::host_is_ip_or_localhost;
 use self::passwords::{PasswordError, PasswordService};
 use self::principal::Identity;
-pub(crate) use self::principal::{Denial, Need, Principal, Visibility};
+pub(crate) use self::principal::{Denial, Need, Principal, changed_databases};
 use self::rate_limit::{FailureLimiter, PasswordLimiter};
-use self::reauthorize::ReauthorizingBody;
 use self::signed::SignedTokenVerifier;
 pub use self::signed::{ISSUED_AHEAD_MAX, format_public_key, parse_public_key};
 use self::tokens::Tokens;
-pub use self::tokens::unix_time;
 pub(crate) use self::tokens::{generate, is_expired};
 use crate::api::users::Password;
 use crate::api::view::RESTORING;
-use crate::http::routes::sql::shard_error_response;
-use crate::http::{App, AppState, access_unconfirmed, error_response};
+pub use crate::clock::unix_time;
 use crate::listener::Slot;
-
-/// The access that a route requires, given the database in its path.
-pub(crate) type RouteNeed = for<'a> fn(&'a str) -> Need<'a>;
+use crate::web::error_response;
+use quorate_runtime::Handle;
 
 /// The remote end of a connection.
 #[derive(Clone, Debug)]
@@ -148,6 +140,7 @@ enum AuthResult {
 
 /// A node's authentication state: admin token, credential caches and rate limiters.
 pub(crate) struct Authenticator {
+    handle: Handle,
     admin_token: AdminToken,
     tokens: Tokens,
     signed_tokens: SignedTokenVerifier,
@@ -158,8 +151,9 @@ pub(crate) struct Authenticator {
 }
 
 impl Authenticator {
-    pub(crate) fn new(admin_token: AdminToken) -> std::io::Result<Self> {
+    pub(crate) fn new(handle: Handle, admin_token: AdminToken) -> std::io::Result<Self> {
         Ok(Self {
+            handle,
             admin_token,
             tokens: Tokens::default(),
             signed_tokens: SignedTokenVerifier::default(),
@@ -324,11 +318,11 @@ impl Authenticator {
 /// Authenticates an HTTP request without logging or counting a failure. Returns `None` if it has a
 /// password that needs a slow verification.
 pub(crate) fn authenticate_now(
-    app: &App,
+    auth: &Authenticator,
     peer: &Peer,
     headers: &HeaderMap,
 ) -> Option<Result<Principal, ()>> {
-    match app.auth.authenticate_request(peer, headers, app.handle.configuration().as_ref()) {
+    match auth.authenticate_request(peer, headers, auth.handle.configuration().as_ref()) {
         AuthResult::Authenticated(principal) => Some(peer.admit(principal).map_err(drop)),
         AuthResult::Rejected(_) => Some(Err(())),
         AuthResult::VerifyPassword { .. } => None,
@@ -341,24 +335,23 @@ pub(crate) fn authenticate_now(
 /// The reason for the rejection, and whether it is final, meaning that every other node would
 /// reject the client too.
 pub(crate) fn authenticate_client(
-    app: &App,
+    auth: &Authenticator,
     peer: &Peer,
     token: Option<&str>,
 ) -> Result<Principal, (String, bool)> {
-    let (config, is_current) = app.handle.configuration_and_currency();
-    let foreign = token.filter(|token| {
-        admin_token::has_admin_format(token) && !app.auth.admin_token.matches(token)
-    });
+    let (config, is_current) = auth.handle.configuration_and_currency();
+    let foreign = token
+        .filter(|token| admin_token::has_admin_format(token) && !auth.admin_token.matches(token));
     if let Some(hash) = foreign.map(admin_token::hash)
         && peer.local
-        && app.handle.is_local_admin_token(hash)
+        && auth.handle.is_local_admin_token(hash)
     {
         peer.keep(None);
         return Ok(peer.authenticated_as(Identity::PeerAdminToken(hash)));
     }
     let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
     let is_blank = is_blank(config.as_deref());
-    let error = match app.auth.authenticate(peer, credentials, config.as_ref()) {
+    let error = match auth.authenticate(peer, credentials, config.as_ref()) {
         // Refusing makes the client try another node, instead of staying here without rights.
         AuthResult::Authenticated(Principal { identity: Identity::Local, .. })
             if is_blank && token.is_some() && foreign.is_none() =>
@@ -380,11 +373,11 @@ pub(crate) fn authenticate_client(
                 `quorate user token add NAME`";
             return Err((message.to_owned(), true));
         }
-        AuthResult::Rejected(error) => app.auth.throttle(peer, error),
+        AuthResult::Rejected(error) => auth.throttle(peer, error),
         // Unreachable in practice: only passwords need verification.
         AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
     };
-    app.auth.record_failure(peer, None, &error);
+    auth.record_failure(peer, None, &error);
     let is_node_specific = !is_current
         || is_blank
         || matches!(
@@ -394,7 +387,7 @@ pub(crate) fn authenticate_client(
     Err((error.to_string(), !is_node_specific))
 }
 
-impl AppState {
+impl Authenticator {
     /// Decides whether a client currently has the access `need`.
     pub(crate) fn check(&self, principal: &Principal, need: Need<'_>) -> Result<(), Denial> {
         match principal.identity {
@@ -463,75 +456,25 @@ impl AppState {
 
     fn record_denial(&self, principal: &Principal, request: &str) {
         let client = (Some(principal.name()), principal.address);
-        self.auth.audit.refusal(client, "access denied", request);
-    }
-}
-
-/// Middleware that rejects requests without the access that `route` requires.
-pub(crate) async fn guard(
-    State((app, route)): State<(App, RouteNeed)>,
-    database: Result<Path<String>, PathRejection>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    // The listener sets this on every request. Fail closed if it is missing.
-    let Some(peer) = request.extensions().get::<Peer>().cloned() else {
-        return auth_error_response(&AuthError::NotLocal);
-    };
-    let principal = match authenticate(&app, &peer, request.headers()).await {
-        Ok(principal) => principal,
-        Err(rejection) => return rejection.into_response(),
-    };
-    // Only a role on the whole cluster covers the empty name.
-    let database = database.map(|Path(name)| name).unwrap_or_default();
-    let need = route(&database);
-    let (method, uri) = (request.method(), request.uri());
-    let describe = || format!("{method} {uri}");
-    match (app.authorize(&principal, need, describe), need) {
-        // The path says what these do. The other administrative routes log their bodies.
-        (Ok(()), Need::Database(_, UserRole::Admin)) => {
-            app.auth.audit.action(&principal, "database operation requested", describe());
-        }
-        (Ok(()), Need::Admin | Need::SomeAdmin) if app.may_have_missed_revocation(&principal) => {
-            return access_unconfirmed();
-        }
-        (Ok(()), _) => {}
-        // The SQL routes have a more detailed format for a missing database.
-        (Err(rejection), Need::Database(_, UserRole::Reader | UserRole::Writer))
-            if rejection.status == StatusCode::NOT_FOUND =>
-        {
-            return shard_error_response(&app, &RequestError::unknown_database(&database));
-        }
-        (Err(rejection), _) => return rejection.into_response(),
-    }
-    // The long responses for other roles check for themselves, so that they can report why they end.
-    let is_download = need.role() == UserRole::Admin && method == Method::GET;
-    request.extensions_mut().insert(principal.clone());
-    let is_allowed = move || app.check(&principal, route(&database)).is_ok();
-    let request = request.map(|body| ReauthorizingBody::wrap(body, is_allowed.clone()));
-    let response = next.run(request).await;
-    if is_download {
-        response.map(|body| ReauthorizingBody::wrap(body, is_allowed))
-    } else {
-        response
+        self.audit.refusal(client, "access denied", request);
     }
 }
 
 /// Authenticates an HTTP request.
 pub(crate) async fn authenticate(
-    app: &App,
+    auth: &Authenticator,
     peer: &Peer,
     headers: &HeaderMap,
 ) -> Result<Principal, AuthRejection> {
-    let (config, is_current) = app.handle.configuration_and_currency();
+    let (config, is_current) = auth.handle.configuration_and_currency();
     let admit = |principal| peer.admit(principal).map_err(|error| AuthRejection::from(&error));
-    let result = app.auth.authenticate_request(peer, headers, config.as_ref());
+    let result = auth.authenticate_request(peer, headers, config.as_ref());
     let has_password = matches!(result, AuthResult::VerifyPassword { .. });
     let (error, user) = match result {
         AuthResult::Authenticated(principal) => return admit(principal),
-        AuthResult::Rejected(error) => (app.auth.throttle(peer, error), None),
+        AuthResult::Rejected(error) => (auth.throttle(peer, error), None),
         AuthResult::VerifyPassword { user, password } => match config.as_deref() {
-            Some(config) => match app.auth.verify(peer, user.clone(), password, config).await {
+            Some(config) => match auth.verify(peer, user.clone(), password, config).await {
                 Ok(principal) => return admit(principal),
                 // An unknown name may be a password in the wrong field.
                 Err(error) => (
@@ -542,7 +485,7 @@ pub(crate) async fn authenticate(
             None => (AuthError::NotInCluster, None),
         },
     };
-    app.auth.record_failure(peer, user.as_deref(), &error);
+    auth.record_failure(peer, user.as_deref(), &error);
     Err(AuthRejection::from(match error {
         AuthError::InvalidCredentials if !is_current => &AuthError::UsersOutdated,
         AuthError::InvalidCredentials if has_password => &AuthError::InvalidPassword,

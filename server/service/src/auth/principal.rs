@@ -1,5 +1,10 @@
 //! An authenticated client, and the one decision on what it may do.
 
+use crate::api::view::Visibility;
+use imbl::ordmap::DiffItem;
+use quorate_node::configuration::HostState;
+use quorate_runtime::Layout;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -34,7 +39,7 @@ impl<'a> Need<'a> {
         }
     }
 
-    pub(super) fn role(self) -> UserRole {
+    pub(crate) fn role(self) -> UserRole {
         match self {
             Self::Identity | Self::Monitor | Self::Inspect(_) => UserRole::Monitor,
             Self::Database(_, role) => role,
@@ -75,24 +80,6 @@ pub(super) enum Identity {
 pub(crate) struct Principal {
     pub(super) identity: Identity,
     pub(crate) address: IpAddr,
-}
-
-/// The databases whose names a client may learn.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Visibility<'a> {
-    All,
-    Granted(Rights<'a>),
-    Nothing,
-}
-
-impl Visibility<'_> {
-    pub(crate) fn includes(&self, database: &str) -> bool {
-        match self {
-            Self::All => true,
-            Self::Granted(rights) => rights.role_on(database).is_some(),
-            Self::Nothing => false,
-        }
-    }
 }
 
 impl Principal {
@@ -176,4 +163,40 @@ impl Principal {
         let rights = self.caller()?.rights(config?)?;
         rights.expires().is_none_or(|expires| unix_time() < expires).then_some(rights)
     }
+}
+
+/// The databases that `principal` may see and whose shards or owners differ in two layouts. `None` if
+/// the others may look different too. The time depends only on the size of the difference.
+pub(crate) fn changed_databases(
+    principal: &Principal,
+    old: &Layout,
+    new: &Layout,
+) -> Option<BTreeSet<String>> {
+    let (before, after) = old.configuration.as_deref().zip(new.configuration.as_deref())?;
+    let visible = principal.visibility(Some(after));
+    let has_same_rights = match (principal.visibility(Some(before)), visible) {
+        (Visibility::All, Visibility::All) => true,
+        _ => {
+            (&HostState::of(before).users, &HostState::of(before).signed_tokens)
+                == (&HostState::of(after).users, &HostState::of(after).signed_tokens)
+        }
+    };
+    let has_same_names = before.servers.iter().all(|(node, it)| after.name_of(*node) == it.name);
+    if before.cluster != after.cluster || !has_same_rights || !has_same_names {
+        return None;
+    }
+    let elected = old.owners.diff(&new.owners).filter_map(|item| {
+        let (DiffItem::Add(log, _)
+        | DiffItem::Remove(log, _)
+        | DiffItem::Update { new: (log, _), .. }) = item;
+        Some(after.shard_of(*log)?.database_name)
+    });
+    let configured = after.databases.changes_since(&before.databases).into_iter().map(|it| it.name);
+    Some(
+        configured
+            .chain(elected)
+            .filter(|name| visible.includes(name))
+            .map(str::to_owned)
+            .collect(),
+    )
 }

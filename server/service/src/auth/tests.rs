@@ -54,7 +54,7 @@ impl Fixture {
         let token = AdminToken::load_or_generate(data.path()).unwrap();
         token.write(data.path()).unwrap();
         let admin = std::fs::read_to_string(crate::auth::admin_token::path(data.path())).unwrap();
-        let access = Authenticator::new(token).unwrap();
+        let access = Authenticator::new(quorate_runtime::channel().0, token).unwrap();
         Self { access, admin: admin.trim().to_owned(), config: config.map(Arc::new) }
     }
 

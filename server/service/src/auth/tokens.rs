@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -73,11 +72,6 @@ pub(crate) fn generate() -> io::Result<(Zeroizing<String>, TokenHash)> {
     let token = Zeroizing::new(format!("{PREFIX}{}", BASE64.encode(random.as_slice())));
     let hash = hash(&token);
     Ok((token, hash))
-}
-
-/// The current time in Unix seconds.
-pub fn unix_time() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 /// Whether the token has expired at `now`, in Unix seconds.

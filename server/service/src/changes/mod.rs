@@ -31,8 +31,8 @@ use self::page::PageLimits;
 pub(crate) use self::shared::Feeds;
 use self::typed::OnMismatch;
 use crate::gateway::Backend;
-use crate::http::error_response;
 use crate::shutdown::Shutdown;
+use crate::web::error_response;
 
 const PAGE_EVENTS: NonZeroU32 = NonZeroU32::new(1000).expect("not zero");
 const WAIT_MAX: Duration = Duration::from_secs(60);

@@ -7,10 +7,11 @@ use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
 use quorate_node::ReadyFor;
+use std::sync::Arc;
 
 use super::{stream, wants_stream};
 use crate::auth::is_blank;
-use crate::http::App;
+use crate::gateway::LocalNode;
 
 /// The most that is read of an error response that becomes an event.
 const ERROR_BYTES_MAX: usize = 16 * 1024;
@@ -25,7 +26,11 @@ pub(crate) async fn after_temporary_error(request: Request, next: Next) -> Respo
 }
 
 /// Also replaces the refusals of a node that may not know the cluster's users and databases.
-pub(crate) async fn at_node(State(app): State<App>, request: Request, next: Next) -> Response {
+pub(crate) async fn at_node(
+    State(app): State<Arc<LocalNode>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let (is_stream, config) = (wants_stream(request.headers()), app.handle.configuration());
     let response = after_temporary_error(request, next).await;
     // The statuses that depend on the configuration: credentials, names, and whether a feed is on.

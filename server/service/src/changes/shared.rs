@@ -21,7 +21,7 @@ use super::lock;
 use super::output::{Intake, LARGE_BYTES, SLOTS};
 use super::typed::Mismatch;
 use crate::gateway::Backend;
-use crate::proxy::TokenKey;
+use crate::gateway::remote::TokenKey;
 
 /// The size and age of a feed's cache at most.
 const CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;

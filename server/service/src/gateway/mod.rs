@@ -1,8 +1,12 @@
 //! What every front end shares: the way to a shard, the table of errors, and the rendering of rows.
 
 pub(crate) mod errors;
+mod local;
+pub mod remote;
+pub(crate) mod request_stats;
 pub(crate) mod results;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node::NodeId;
@@ -10,15 +14,15 @@ use quorate_node::configuration::UserRole;
 use quorate_node::engine::Work;
 use quorate_node::sql::{Op, Request, RequestError, Response};
 
+pub(crate) use self::local::{CONFIGURATION_FROZEN, ClientMetrics, LocalNode, LoopbackPorts};
+use self::remote::ProxyCaller;
 use crate::auth::{Need, Principal};
-use crate::http::App;
-use crate::proxy::ProxyCaller;
 
 /// The destination of one client's SQL requests.
 #[derive(Clone)]
 pub(crate) enum Backend {
     /// The node in this process.
-    Node(App, Principal),
+    Node(Arc<LocalNode>, Principal),
     /// A remote cluster, which authorizes the caller itself.
     Cluster(ProxyCaller),
 }
@@ -41,7 +45,7 @@ impl Backend {
             // A stream ends only its own transaction, and may do so after its token has expired.
             Self::Node(app, principal)
                 if matches!(request.op, Op::Rollback(_) | Op::Abandon(_))
-                    && app.check(principal, Need::Identity).is_err() =>
+                    && app.auth.check(principal, Need::Identity).is_err() =>
             {
                 let request = Work::request(request, principal.caller().cloned());
                 Box::pin(app.handle.sql_with_progress(request, || true)).await
@@ -58,7 +62,7 @@ impl Backend {
     pub(crate) fn is_revoked(&self, database: &str) -> bool {
         match self {
             Self::Node(app, principal) => {
-                app.check(principal, Need::Database(database, UserRole::Reader)).is_err()
+                app.auth.check(principal, Need::Database(database, UserRole::Reader)).is_err()
             }
             Self::Cluster(caller) => caller.is_rejected(),
         }
@@ -94,7 +98,7 @@ impl Backend {
 }
 
 /// Like [`Backend::describe_error`], for the node in this process.
-pub(crate) fn describe_node_error(app: &App, error: &RequestError) -> String {
+pub(crate) fn describe_node_error(app: &LocalNode, error: &RequestError) -> String {
     describe_error(error, |node| match app.handle.configuration() {
         Some(config) => config.name_of(node),
         None => node.short(),

@@ -14,7 +14,7 @@ use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
 use super::stream::StreamExecutor;
 
 /// Maximum number of steps in a batch.
-pub(super) const STEPS_MAX: usize = crate::http::routes::sql::STATEMENTS_MAX;
+pub(super) const STEPS_MAX: usize = crate::api::sql::STATEMENTS_MAX;
 
 /// The outcome of one step.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use quorate_node::sql::{Rows, Statement, Value};
 use super::proto::Error;
 use super::stream::{Stream, StreamExecutor, StreamState, values_bytes};
 use crate::gateway::Backend;
-use crate::proxy::ProxyCaller;
+use crate::gateway::remote::ProxyCaller;
 
 /// A batch of spooled rows ends with the row that reaches this size.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;

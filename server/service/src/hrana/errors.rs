@@ -187,7 +187,7 @@ mod tests {
 
     fn from_sql(error: SqlError) -> Error {
         Error::from_request(
-            &Backend::Node(test_support::app().0, crate::auth::Principal::admin()),
+            &Backend::Node(test_support::app().0.node.clone(), crate::auth::Principal::admin()),
             &error.into(),
         )
     }

@@ -45,6 +45,7 @@ mod websocket;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
@@ -67,33 +68,20 @@ use self::route::{DatabaseSelector, Endpoint};
 pub(crate) use self::route::{HranaRoute, match_route};
 pub use self::stream::values_bytes;
 use self::stream::{Stream, StreamExecutor, StreamState, TIMEOUT};
+use crate::auth;
 use crate::auth::{Need, Peer};
 use crate::counted::Counted;
 use crate::gateway::Backend;
-use crate::http::App;
-use crate::http::request_body::{self, BodyError};
-use crate::{auth, proxy};
+use crate::gateway::LocalNode;
+use crate::gateway::remote::{Borrower, Remote};
+use crate::web::request_body::{self, BodyError};
 
 /// Maximum number of requests in a pipeline.
 const REQUESTS_MAX: usize = 4096;
 
-/// The Hrana state of a node or proxy.
-pub(crate) struct HranaState {
-    /// The database for requests that name none.
-    default_db: Option<String>,
-}
-
-impl HranaState {
-    /// `default_db` is the database for requests that name none. If it is `None`, the only database is
-    /// used.
-    pub(crate) fn new(default_db: Option<String>) -> Self {
-        Self { default_db }
-    }
-}
-
 /// Handles a Hrana request on a node.
 pub(crate) fn serve(
-    app: App,
+    app: Arc<LocalNode>,
     peer: Peer,
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
@@ -104,8 +92,8 @@ pub(crate) fn serve(
 
 /// Handles a Hrana request on a proxy.
 pub(crate) async fn serve_proxied(
-    proxy: proxy::Proxy,
-    borrower: proxy::Borrower,
+    proxy: Arc<Remote>,
+    borrower: Borrower,
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Response {
@@ -115,8 +103,8 @@ pub(crate) async fn serve_proxied(
 
 /// The node or proxy that a client is connected to.
 enum Gateway {
-    Node(App, Peer),
-    Proxy(proxy::Proxy, proxy::Borrower),
+    Node(Arc<LocalNode>, Peer),
+    Proxy(Arc<Remote>, Borrower),
 }
 
 impl Gateway {
@@ -193,15 +181,15 @@ struct RequestContext {
 
 impl RequestContext {
     async fn for_node(
-        app: &App,
+        app: &Arc<LocalNode>,
         peer: &Peer,
         headers: &HeaderMap,
         selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {
-        let principal = auth::authenticate(app, peer, headers).await?;
+        let principal = auth::authenticate(&app.auth, peer, headers).await?;
         let authorize = |database: &str| {
             let need = Need::Database(database, UserRole::Reader);
-            app.authorize(&principal, need, || format!("SQL as a reader of {database}"))
+            app.auth.authorize(&principal, need, || format!("SQL as a reader of {database}"))
         };
         match &selector {
             DatabaseSelector::Named(name) => authorize(name)?,
@@ -219,9 +207,9 @@ impl RequestContext {
                 let visible = principal.visibility(Some(&config));
                 let names = config.databases.keys().map(String::as_str);
                 let known = names.filter(|name| visible.includes(name)).collect();
-                let found = database(selector, app.hrana.default_db.as_deref(), &known);
+                let found = database(selector, app.default_database.as_deref(), &known);
                 if found.is_err() && app.is_configuration_frozen().await {
-                    return Err(HranaRejection::unavailable(crate::http::CONFIGURATION_FROZEN));
+                    return Err(HranaRejection::unavailable(crate::gateway::CONFIGURATION_FROZEN));
                 }
                 let found = found?;
                 // A monitor sees databases that it may not read.
@@ -234,8 +222,8 @@ impl RequestContext {
 
     /// Authenticates a proxy client against the cluster, which then authorizes each request.
     async fn for_proxy(
-        proxy: &proxy::Proxy,
-        borrower: proxy::Borrower,
+        proxy: &Arc<Remote>,
+        borrower: Borrower,
         headers: &HeaderMap,
         selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {
@@ -250,7 +238,7 @@ impl RequestContext {
         {
             known.insert(name);
         }
-        let database = database(selector.clone(), proxy.hrana.default_db.as_deref(), &known)?;
+        let database = database(selector.clone(), proxy.default_database.as_deref(), &known)?;
         Ok(Self { backend: Backend::Cluster(caller), database })
     }
 

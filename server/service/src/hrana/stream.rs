@@ -490,8 +490,8 @@ mod tests {
 
     fn backend() -> Backend {
         Backend::Cluster(
-            test_support::proxy(None)
-                .caller(&HeaderMap::new(), crate::proxy::Borrower::Trusted)
+            test_support::remote(None)
+                .caller(&HeaderMap::new(), crate::gateway::remote::Borrower::Trusted)
                 .unwrap(),
         )
     }

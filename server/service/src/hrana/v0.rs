@@ -19,9 +19,9 @@ use super::proto::{
 };
 use super::stream::StreamExecutor;
 use super::{JsonRequest, RequestContext};
+use crate::api::sql;
 use crate::api::sql::SqlArgs;
 use crate::gateway::results::{RowFormat, array_placeholder, write_json};
-use crate::http::routes::sql;
 
 /// The response to `GET version`. Like sqld's, it has a name, a version number and details.
 pub(super) const VERSION: &str = concat!("quorate ", env!("CARGO_PKG_VERSION"), " (SQLite)\n");

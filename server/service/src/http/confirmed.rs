@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 
-use super::ApiError;
 use crate::api::confirmation::{Consequence, HEADER, Hazard};
+use crate::web::ApiError;
 
 /// The names of the hazards that a request confirms.
 pub(crate) struct Confirmed(Vec<String>);

@@ -8,7 +8,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use quorate_node::{NotReady, ReadyFor};
 
-use super::{ApiError, App};
+use super::App;
+use crate::web::ApiError;
 
 const HEADER: &str = "x-quorate-status-if-cut-off";
 

@@ -18,14 +18,15 @@ use hyper_util::service::TowerToHyperService;
 use quorate_http::{BodyReadTimeout, ResponseFuture};
 use quorate_node::budget::SMALL_BYTES_MAX;
 
-use super::body::Object;
 use super::routes::sql;
 use super::routes::sql::SqlAccess;
-use super::{App, cors, cut_off, request_body};
+use super::{App, cors, cut_off};
 use crate::api::sql::SqlBody;
 use crate::auth::{Need, Peer, Principal};
 use crate::counted::Counted;
 use crate::gateway::Backend;
+use crate::web::body::Object;
+use crate::web::request_body;
 use crate::{auth, hrana};
 
 /// The service for one connection. Cheap to clone.
@@ -51,7 +52,7 @@ impl FastPath {
         let parse = || serde_json::from_slice::<Counted<Object<SqlBody>>>(&body);
         match request_body::reserve(request_body::count(parse), &mut memory) {
             Ok(Ok(Counted(Object(body)))) => {
-                let node = Backend::Node(self.app, principal);
+                let node = Backend::Node(self.app.node.clone(), principal);
                 Ok(sql::run(&node, database, None, body, access).await)
             }
             Err(error) => Ok(error.into_response()),
@@ -102,18 +103,18 @@ impl FastPath {
         }
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
-        let authenticate = || auth::authenticate_now(&self.app, &self.peer, request.headers());
+        let authenticate = || auth::authenticate_now(&self.app.auth, &self.peer, request.headers());
         if bounded
             && let Some((database, access)) = match_sql_route(&request)
             && let Some(Ok(principal)) = authenticate()
-            && self.app.check(&principal, access.need(database)).is_ok()
+            && self.app.auth.check(&principal, access.need(database)).is_ok()
         {
             let route = (database.to_owned(), access);
             return Box::pin(self.clone().transaction(request, route, principal));
         }
         // Whether a database exists must not show in the answer to a client that may not see it.
         let exists = |name: &str| match authenticate() {
-            Some(Ok(principal)) if self.app.check(&principal, Need::Inspect(name)).is_ok() => {
+            Some(Ok(principal)) if self.app.auth.check(&principal, Need::Inspect(name)).is_ok() => {
                 self.app.handle.configuration().is_some_and(|all| all.databases.contains_key(name))
             }
             Some(_) => false,
@@ -125,7 +126,12 @@ impl FastPath {
         if let Some(route) = hrana::match_route(&request)
             && !route.shadowed_by().is_some_and(|name| is_change || exists(name))
         {
-            return Box::pin(hrana::serve(self.app.clone(), self.peer.clone(), route, request));
+            return Box::pin(hrana::serve(
+                self.app.node.clone(),
+                self.peer.clone(),
+                route,
+                request,
+            ));
         }
         request.extensions_mut().insert(self.peer.clone());
         Box::pin(self.router.call(request))

@@ -1,16 +1,16 @@
 //! Broadcasts layout changes to `/events` subscribers, and serializes a whole layout at most once.
 
+use crate::auth::changed_databases;
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use imbl::ordmap::DiffItem;
-use quorate_node::configuration::{Configuration, HostState};
+use quorate_node::configuration::Configuration;
 use quorate_runtime::{Handle, Layout};
 use tokio::sync::{broadcast, watch};
 
 use crate::api::view::LayoutView;
-use crate::auth::{Principal, Visibility};
+use crate::api::view::Visibility;
+use crate::auth::Principal;
 
 /// Number of changes a subscriber may lag behind before it skips to the latest.
 const CHANGES_MAX: usize = 64;
@@ -45,42 +45,6 @@ impl LayoutUpdate {
         serde_json::to_string(&view.restricted_to(&principal.visibility(Some(&self.configuration))))
             .ok()
     }
-}
-
-/// The databases that `principal` may see and whose shards or owners differ in two layouts. `None` if
-/// the others may look different too. The time depends only on the size of the difference.
-pub(crate) fn changed_databases(
-    principal: &Principal,
-    old: &Layout,
-    new: &Layout,
-) -> Option<BTreeSet<String>> {
-    let (before, after) = old.configuration.as_deref().zip(new.configuration.as_deref())?;
-    let visible = principal.visibility(Some(after));
-    let has_same_rights = match (principal.visibility(Some(before)), visible) {
-        (Visibility::All, Visibility::All) => true,
-        _ => {
-            (&HostState::of(before).users, &HostState::of(before).signed_tokens)
-                == (&HostState::of(after).users, &HostState::of(after).signed_tokens)
-        }
-    };
-    let has_same_names = before.servers.iter().all(|(node, it)| after.name_of(*node) == it.name);
-    if before.cluster != after.cluster || !has_same_rights || !has_same_names {
-        return None;
-    }
-    let elected = old.owners.diff(&new.owners).filter_map(|item| {
-        let (DiffItem::Add(log, _)
-        | DiffItem::Remove(log, _)
-        | DiffItem::Update { new: (log, _), .. }) = item;
-        Some(after.shard_of(*log)?.database_name)
-    });
-    let configured = after.databases.changes_since(&before.databases).into_iter().map(|it| it.name);
-    Some(
-        configured
-            .chain(elected)
-            .filter(|name| visible.includes(name))
-            .map(str::to_owned)
-            .collect(),
-    )
 }
 
 /// The latest layout and a channel of its changes.

@@ -10,71 +10,58 @@
 //! - Headers must arrive within [`quorate_http::HEADER_TIMEOUT`] of their first byte, and the next
 //!   request within [`quorate_http::IDLE_TIMEOUT`].
 //! - A request body may stall for [`quorate_http::BODY_READ_TIMEOUT`], and a response for
-//!   [`write_timeout::WRITE_TIMEOUT`].
+//!   [`crate::listener::WRITE_TIMEOUT`].
 //! - Body size: [`BODY_BYTES_MAX`], [`crate::admission::request_bytes_max`] for SQL, or
 //!   [`quorate_copies::UPLOAD_BYTES_MAX`] for a restore.
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 
-mod body;
 mod confirmed;
 mod cors;
 mod cut_off;
-mod error;
 mod fast_path;
+mod guard;
 pub(crate) mod layout_feed;
-pub(crate) mod request_body;
+mod reauthorize;
 pub mod routes;
 pub(crate) mod server;
 mod subscribers;
 mod timeline;
-mod tls;
-pub(crate) mod upgrade;
-mod write_timeout;
 
+use crate::gateway::CONFIGURATION_FROZEN;
 use std::io;
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, patch, post, put};
 use axum::{Extension, Json, Router, middleware};
-use futures_util::future::Either;
 use quorate_node::Status;
 use quorate_node::WallTime;
 use quorate_node::configuration::{DatabaseRules, UserRole};
-use quorate_node::engine::Work;
-use quorate_node::sql::{self, Consistency, Op, Reply, Request, Statement, Statements};
+use quorate_node::sql::{Consistency, Op, Reply, Request, Statement, Statements};
 use quorate_node::stats::ProcessInfo;
 use quorate_runtime::{Handle, Stopped};
 use tokio::sync::watch;
 
-pub(crate) use self::error::{ApiError, as_json};
+use self::guard::{RouteNeed, guard};
 use self::layout_feed::LayoutFeed;
 pub(crate) use self::server::serve;
 use self::subscribers::Subscribers;
 use self::timeline::Timeline;
-pub(crate) use self::tls::accept;
-pub use self::tls::{Tls, certificates};
-pub(crate) use self::write_timeout::WRITE_TIMEOUT;
 use crate::api::admin::ArchiveView;
 use crate::api::view::{LayoutView, StatusView};
 use crate::auth::admin_token::AdminToken;
-use crate::auth::{Authenticator, Need, Principal, RouteNeed, guard};
+use crate::auth::{Authenticator, Need, Principal};
 use crate::changes::{Feeds, reconnect};
-use crate::hrana::HranaState;
-use crate::request_stats::RequestStats;
+use crate::gateway::LocalNode;
+use crate::gateway::request_stats::RequestStats;
+use crate::listener::Tls;
 use crate::shutdown::Shutdown;
 use crate::timeouts::ClientTimeouts;
+use crate::web::{BODY_BYTES_MAX, as_json, error_response, healthy, unavailable};
 
-/// Replaces a claim that a database does not exist, on a node with a damaged configuration log.
-pub(crate) const CONFIGURATION_FROZEN: &str =
-    "this node's log is damaged, so it may not know every database; use another node";
-/// Default maximum request body size in bytes.
-pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of a request that may contain a database configuration, in bytes.
 const DATABASE_BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum size of a request with all users of a cluster, in bytes.
@@ -90,13 +77,10 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 /// request.
 pub(crate) type App = Arc<AppState>;
 
-/// The contents of an [`App`].
+/// The contents of an [`App`]: the node, to which it dereferences, and what only the HTTP routes need.
 pub(crate) struct AppState {
-    pub(crate) handle: Handle,
-    pub(crate) auth: Authenticator,
-    pub(crate) hrana: Arc<HranaState>,
+    pub(crate) node: Arc<LocalNode>,
     feeds: Feeds,
-    pub(crate) timeouts: ClientTimeouts,
     pub(crate) shutdown: Shutdown,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
@@ -104,12 +88,8 @@ pub(crate) struct AppState {
     subscribers: Arc<Subscribers>,
     layout_feed: LayoutFeed,
     timeline: Timeline,
-    pub(crate) client_metrics: ClientMetrics,
-    request_stats: RequestStats,
     /// The certificate of the HTTP and client ports, if TLS is enabled.
     tls: Option<Arc<Tls>>,
-    /// Set before any port is served.
-    pub(crate) loopback: OnceLock<LoopbackPorts>,
     /// The cluster-wide settings that this node was started with.
     pub(crate) own_defaults: OnceLock<crate::own_defaults::OwnDefaults>,
     /// The node's `--backup-to`, if it has one.
@@ -118,34 +98,11 @@ pub(crate) struct AppState {
     pub(crate) archives: watch::Sender<Vec<ArchiveView>>,
 }
 
-/// The ports of this node that listen on loopback. The cluster does not publish them if it spans hosts.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct LoopbackPorts {
-    /// The name of this node's server.
-    pub(crate) server: String,
-    pub(crate) http: Option<SocketAddr>,
-    pub(crate) client: Option<SocketAddr>,
-}
+impl std::ops::Deref for AppState {
+    type Target = LocalNode;
 
-/// Counters for the native-protocol client port.
-#[derive(Default)]
-pub(crate) struct ClientMetrics {
-    /// The number of connections that are open now.
-    clients: AtomicU64,
-    pub(crate) requests: AtomicU64,
-}
-
-impl ClientMetrics {
-    /// Counts an open connection until the returned guard is dropped.
-    pub(crate) fn track_connection(&self) -> impl Drop + '_ {
-        struct ConnectionGuard<'a>(&'a AtomicU64);
-        impl Drop for ConnectionGuard<'_> {
-            fn drop(&mut self) {
-                self.0.fetch_sub(1, Ordering::Relaxed);
-            }
-        }
-        self.clients.fetch_add(1, Ordering::Relaxed);
-        ConnectionGuard(&self.clients)
+    fn deref(&self) -> &LocalNode {
+        &self.node
     }
 }
 
@@ -163,41 +120,27 @@ impl AppState {
         tls: Option<Arc<Tls>>,
     ) -> io::Result<App> {
         Ok(Arc::new(Self {
-            auth: Authenticator::new(admin)?,
-            hrana: Arc::new(HranaState::new(database)),
             feeds: Feeds::default(),
-            timeouts,
             shutdown: Shutdown::default(),
             warnings,
             rules,
             subscribers: Subscribers::new(EVENTS_MAX),
             layout_feed: LayoutFeed::spawn(handle.clone()),
             timeline: Timeline::spawn(handle.clone()),
-            client_metrics: ClientMetrics::default(),
-            request_stats,
             tls,
-            loopback: OnceLock::new(),
             own_defaults: OnceLock::new(),
             backup_location: OnceLock::new(),
             archives: watch::Sender::default(),
-            handle,
+            node: Arc::new(LocalNode {
+                auth: Authenticator::new(handle.clone(), admin)?,
+                handle,
+                default_database: database,
+                timeouts,
+                client_metrics: Default::default(),
+                request_stats,
+                loopback: OnceLock::new(),
+            }),
         }))
-    }
-
-    /// Authorizes and starts a client's SQL request, and counts it in the metrics and the slow-query
-    /// log. `on_progress` is a listener as for [`Handle::sql_with_progress`].
-    pub(crate) fn sql<F: Fn() -> bool + Send + Sync + 'static>(
-        &self,
-        principal: &Principal,
-        request: Request,
-        on_progress: F,
-    ) -> impl Future<Output = Result<sql::Response, Stopped>> + use<'_, F> {
-        if let Err(error) = self.authorize_sql(principal, &request) {
-            return Either::Left(std::future::ready(Ok(error.into())));
-        }
-        let mut request = Work::request(request, principal.caller().cloned());
-        request.transaction.client = Some(principal.address);
-        Either::Right(self.request_stats.run(&self.handle, request, on_progress))
     }
 
     /// Keeps the node's description of this process current, because the certificate is reloaded.
@@ -212,13 +155,6 @@ impl AppState {
             self.handle.describe_process(info, wall).await;
             tokio::time::sleep(DESCRIBE_INTERVAL).await;
         }
-    }
-
-    /// Whether the configuration log is damaged, so that this node may lack some databases.
-    pub(crate) async fn is_configuration_frozen(&self) -> bool {
-        let Ok(status) = self.handle.status().await else { return false };
-        let mut own = status.conditions.iter().filter(|c| c.subject.server() == Some(&status.name));
-        own.any(|condition| condition.cause == quorate_node::Cause::LogDamaged)
     }
 
     /// The warnings about this process, for its status.
@@ -256,16 +192,6 @@ impl AppState {
     }
 }
 
-/// Builds an error response with the general `kind` of its status.
-pub(crate) fn error_response(code: StatusCode, message: &str) -> Response {
-    ApiError::new(code, message).into()
-}
-
-/// A 503 response in the standard error format.
-pub(crate) fn unavailable(reason: impl ToString) -> Response {
-    error_response(StatusCode::SERVICE_UNAVAILABLE, &reason.to_string())
-}
-
 /// The refusal of a user's request at a node that may have missed the end of that user's access.
 pub(crate) fn access_unconfirmed() -> Response {
     unavailable(
@@ -273,11 +199,6 @@ pub(crate) fn access_unconfirmed() -> Response {
          access; nothing was changed. Use another node, or run the command on this one's machine \
          with --data",
     )
-}
-
-/// The response of a successful `/healthz`.
-pub(crate) fn healthy() -> Response {
-    ([(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
 }
 
 /// Each group of routes has its own authorization layer, so a new route inherits the requirement
@@ -320,7 +241,7 @@ fn router(app: App) -> Router {
         .route("/db/{db}/changes", get(routes::changes::serve))
         .layer(require(|database| Need::Database(database, UserRole::Reader)))
         .merge(events)
-        .route_layer(middleware::from_fn_with_state(app.clone(), reconnect::at_node));
+        .route_layer(middleware::from_fn_with_state(app.node.clone(), reconnect::at_node));
     let write = Router::new()
         .route("/db/{db}/execute", post(routes::sql::execute))
         .route("/db/{db}/session", post(routes::session::open))

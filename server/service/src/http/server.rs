@@ -17,13 +17,13 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::fast_path::FastPath;
-use super::tls::accept;
-use super::upgrade::UpgradeTracker;
-use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
 use super::{App, router};
 use crate::auth::Peer;
+use crate::listener::accept;
+use crate::listener::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
 use crate::listener::{BoundListener, Slot};
 use crate::shutdown::{DrainGuard, Phase, Shutdown};
+use crate::web::upgrade::UpgradeTracker;
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 pub(crate) const CONNECTIONS_MAX: u32 = 4096;

@@ -2,7 +2,12 @@
 
 mod address;
 mod slots;
+mod tls;
+pub(crate) mod write_timeout;
 
+pub(crate) use self::tls::accept;
+pub use self::tls::{Tls, certificates};
+pub(crate) use self::write_timeout::WRITE_TIMEOUT;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

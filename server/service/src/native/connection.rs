@@ -30,7 +30,8 @@ use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT, VERSION_REFUSAL};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
 use crate::auth::{Denial, Need, Peer, Principal, authenticate_client};
 use crate::counted::{Allowance, Counted};
-use crate::http::{App, WRITE_TIMEOUT};
+use crate::gateway::LocalNode;
+use crate::listener::WRITE_TIMEOUT;
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const BACKPRESSURE_BYTES: usize = 1024 * 1024;
@@ -75,7 +76,7 @@ pub(super) enum ConnectionError {
 
 /// Serves a client until it disconnects or the node shuts down.
 pub(super) async fn serve(
-    app: App,
+    app: Arc<LocalNode>,
     stream: impl AsyncRead + AsyncWrite,
     peer: Peer,
     layouts: LayoutReceiver,
@@ -100,13 +101,13 @@ pub(super) async fn serve(
         }
         Some(Err(error)) => return Err(error.into()),
     };
-    let principal = match authenticate_client(&app, &peer, hello.token.as_deref()) {
+    let principal = match authenticate_client(&app.auth, &peer, hello.token.as_deref()) {
         Ok(principal) => principal,
         Err((reason, permanent)) => return Ok(refuse(&mut writer, &reason, permanent).await?),
     };
     let Ok(process) = app.handle.process().await else { return Ok(()) };
     // A client that cannot run SQL must not make the server buffer large messages.
-    let may_query = app.check(&principal, Need::Admin) != Err(Denial::Anonymous);
+    let may_query = app.auth.check(&principal, Need::Admin) != Err(Denial::Anonymous);
     let bytes_max = if may_query { REQUEST_BYTES_MAX } else { SMALL_BYTES_MAX };
     let incoming = incoming.switch_to::<ToServer>(bytes_max);
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
@@ -117,7 +118,7 @@ pub(super) async fn serve(
 }
 
 /// Whether the node, which has dropped a request, reports why it has stopped. It does not after a panic.
-async fn has_stopped_cleanly(app: &App) -> bool {
+async fn has_stopped_cleanly(app: &Arc<LocalNode>) -> bool {
     matches!(tokio::time::timeout(DRAIN_TIMEOUT, app.handle.stopped()).await, Ok(Some(_)))
 }
 
@@ -141,7 +142,7 @@ async fn with_close_timeout(write: impl Future<Output = io::Result<()>>) -> io::
 }
 
 struct ClientConnection {
-    app: App,
+    app: Arc<LocalNode>,
     principal: Principal,
     /// The newest cluster version whose messages the client can read.
     understood: ClusterVersion,
@@ -167,7 +168,7 @@ struct ClientConnection {
 }
 
 impl ClientConnection {
-    fn new(app: App, principal: Principal, layouts: LayoutReceiver) -> Self {
+    fn new(app: Arc<LocalNode>, principal: Principal, layouts: LayoutReceiver) -> Self {
         Self {
             app,
             principal,
@@ -385,7 +386,7 @@ impl ClientConnection {
     /// Returns whether the client is still authorized, and notifies it if not. Its token may have
     /// been revoked or have expired.
     async fn reauthorize(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<bool> {
-        if self.app.check(&self.principal, Need::Identity).is_ok() {
+        if self.app.auth.check(&self.principal, Need::Identity).is_ok() {
             return Ok(true);
         }
         let reason = "this connection's user or token is no longer valid";

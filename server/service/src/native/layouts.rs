@@ -11,9 +11,10 @@ use quorate_runtime as runtime;
 use quorate_runtime::Handle;
 use tokio::sync::watch;
 
-use crate::auth::{Principal, Visibility};
-use crate::http::LoopbackPorts;
-use crate::http::layout_feed::changed_databases;
+use crate::api::view::Visibility;
+use crate::auth::Principal;
+use crate::auth::changed_databases;
+use crate::gateway::LoopbackPorts;
 
 /// One version of the layout.
 #[derive(Debug, Default)]

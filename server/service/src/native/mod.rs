@@ -19,7 +19,8 @@ use tokio_rustls::TlsAcceptor;
 
 use self::connection::ConnectionError;
 use crate::auth::Peer;
-use crate::http::{App, accept};
+use crate::gateway::LocalNode;
+use crate::listener::accept;
 use crate::listener::{BoundListener, Slot};
 
 /// The reason given to a client of another protocol version. The release number alone would not do
@@ -48,7 +49,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// request to another server, whereas a closed connection would leave outcomes in doubt.
 pub(crate) async fn serve(
     listener: BoundListener,
-    app: App,
+    app: Arc<LocalNode>,
     tls: Option<TlsAcceptor>,
     stop_rx: watch::Receiver<bool>,
 ) {
@@ -66,7 +67,7 @@ pub(crate) async fn serve(
 /// Like [`serve`], for the clients in this process, whose connections arrive through `pipes`.
 pub(crate) async fn serve_in_process(
     mut pipes: mpsc::UnboundedReceiver<DuplexStream>,
-    app: App,
+    app: Arc<LocalNode>,
     stop_rx: watch::Receiver<bool>,
 ) {
     let (mut stopping, mut open, mut layouts) = (stop_rx.clone(), JoinSet::new(), None);
@@ -88,7 +89,7 @@ pub(crate) async fn serve_in_process(
 }
 
 async fn client(
-    app: App,
+    app: Arc<LocalNode>,
     stream: TcpStream,
     (from, slot): (SocketAddr, Arc<Slot>),
     tls: Option<TlsAcceptor>,

@@ -30,9 +30,10 @@ use crate::api::admin::ArchiveView;
 use crate::api::node_info::{NodeInfo, NodeInfoFile};
 use crate::auth::admin_token::AdminToken;
 use crate::escape::shell_quote;
-use crate::http::{App, AppState, Tls};
+use crate::gateway::request_stats::RequestStats;
+use crate::http::{App, AppState};
 use crate::listener::BoundListener;
-use crate::request_stats::RequestStats;
+use crate::listener::Tls;
 use crate::shutdown::Phase;
 use crate::{advice, http, listener, native};
 
@@ -250,7 +251,7 @@ async fn run_identities(
         let port = |addr: Option<SocketAddr>| addr.map(|addr| addr.port());
         let ports = SavedPorts { node: Some(local.port()), http: port(http), client: port(client) };
         ports.write(data).map_err(write_failure)?;
-        app.loopback.get_or_init(|| http::LoopbackPorts {
+        app.loopback.get_or_init(|| crate::gateway::LoopbackPorts {
             server: runtime.name(),
             http: on_loopback(http),
             client: on_loopback(client),
@@ -265,11 +266,12 @@ async fn run_identities(
             servers.spawn_on(serve, clients);
         }
         if let Some(http_listener) = client_listener.take() {
-            let serve = native::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone());
+            let serve =
+                native::serve(http_listener, app.node.clone(), tls.clone(), stop_rx.clone());
             servers.spawn_on(serve, clients);
         }
         if let Some(piped) = piped.take() {
-            let serve = native::serve_in_process(piped, app.clone(), stop_rx.clone());
+            let serve = native::serve_in_process(piped, app.node.clone(), stop_rx.clone());
             servers.spawn_on(serve, clients);
         }
         embedder.progress.send_replace(Progress::Serving);

@@ -15,11 +15,13 @@ use quorate_node::configuration::{CopyStatus, ServerStatus};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::{Proxy, ProxyCaller};
+use super::Proxy;
 use crate::api::view::{LayoutCopy, LayoutShard};
+use crate::gateway::remote::ProxyCaller;
 use crate::http::routes::events::{layout_event, sse_response};
-use crate::http::{EVENTS_MAX, HANDLER_TIMEOUT, unavailable};
+use crate::http::{EVENTS_MAX, HANDLER_TIMEOUT};
 use crate::shutdown::{Phase, Shutdown};
+use crate::web::unavailable;
 
 /// The layout as the proxy serves it.
 #[derive(Debug, Serialize)]

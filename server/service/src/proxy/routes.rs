@@ -14,16 +14,17 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use quorate_http::BodyReadTimeout;
 
-use super::{Borrower, Proxy, ProxyCaller, layout};
+use super::{Proxy, layout};
 use crate::api::sql::SqlBody;
 use crate::changes::{ChangesParams, reconnect};
 use crate::gateway::Backend;
+use crate::gateway::remote::{Borrower, ProxyCaller};
 use crate::hrana;
-use crate::http::request_body::LargeJson;
 use crate::http::routes::readiness::{SHUTTING_DOWN, readiness_response};
 use crate::http::routes::sql;
 use crate::http::routes::sql::{ShardParam, SqlAccess};
-use crate::http::{as_json, error_response, healthy};
+use crate::web::request_body::LargeJson;
+use crate::web::{as_json, error_response, healthy};
 
 /// How long `/readyz` waits for a server.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,13 +41,15 @@ pub(super) async fn dispatch(
     }
     let mut route = hrana::match_route(&request);
     if let Some(name) = route.as_ref().and_then(hrana::HranaRoute::shadowed_by)
-        && let Ok(caller) = proxy.caller(request.headers(), borrower)
+        && let Ok(caller) = proxy.remote.caller(request.headers(), borrower)
         && caller.database_exists(name).await.unwrap_or(false)
     {
         route = None;
     }
     match route {
-        Some(route) => Ok(hrana::serve_proxied(proxy, borrower, route, request).await),
+        Some(route) => {
+            Ok(hrana::serve_proxied(proxy.remote.clone(), borrower, route, request).await)
+        }
         None => {
             request.extensions_mut().insert(borrower);
             router.call(request).await
@@ -78,7 +81,7 @@ async fn identify_caller(
     mut request: axum::extract::Request,
     next: Next,
 ) -> Response {
-    match proxy.caller(request.headers(), borrower) {
+    match proxy.remote.caller(request.headers(), borrower) {
         Ok(caller) => {
             request.extensions_mut().insert(caller);
             next.run(request).await
@@ -125,7 +128,7 @@ async fn readyz(State(proxy): State<Proxy>) -> Response {
     if let Some(problem) = proxy.tls.get().and_then(|tls| tls.validity_problem()) {
         return readiness_response(Some(problem.to_owned()));
     }
-    readiness_response(proxy.unreachable_reason(READY_TIMEOUT).await)
+    readiness_response(proxy.remote.unreachable_reason(READY_TIMEOUT).await)
 }
 
 /// List of routes, for error messages.

@@ -19,7 +19,7 @@ use quorate_sqlite::scratch_directory;
 use tempfile::TempDir;
 
 use crate::api_client::Client;
-use crate::cli::{SERVICE_SETTINGS, Target, parse_database_name};
+use crate::args::{SERVICE_SETTINGS, Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::{print, print_json, table};
 

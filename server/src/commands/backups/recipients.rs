@@ -7,7 +7,7 @@ use quorate_service::api::view::StatusView;
 use ureq::http::Method;
 
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::commands::commit_change;
 use crate::exit::Failure;
 use crate::output::print;

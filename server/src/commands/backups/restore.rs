@@ -21,7 +21,7 @@ use serde_json::json;
 use super::timeline::{Point, find_history};
 use super::{StoreArgs, revocations, working_dir};
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::commands::database_file::DatabaseSource;
 use crate::commands::restore::{Restore, replace_contents};
 use crate::commands::{db, new_database};

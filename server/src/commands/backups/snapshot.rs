@@ -4,7 +4,7 @@ use clap::Args;
 use quorate_service::api::backup::{SnapshotBody, SnapshotView};
 
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::commands::db::shard_names;
 use crate::exit::Failure;
 use crate::output::{print, print_json};

@@ -8,7 +8,7 @@ use quorate_node::configuration::MAIN;
 use quorate_service::api::timelines::{Fate, TimelineView, fates};
 
 use super::{format_ranges, working_dir};
-use crate::cli::parse_database_name;
+use crate::args::parse_database_name;
 use crate::exit::Failure;
 
 /// The part of a timeline that a command means.

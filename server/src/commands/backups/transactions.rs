@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::timeline::{Point, find_history};
 use super::{StoreArgs, working_dir};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json};
 

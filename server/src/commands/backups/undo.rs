@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 use super::timeline::{Point, find_history};
 use super::transactions::{one_line, user_of};
 use super::{StoreArgs, working_dir};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::commands::shell::connect::connect;
 use crate::commands::shell::describe_client_error;
 use crate::exit::Failure;

@@ -21,7 +21,7 @@ use super::row_format::row_count;
 use super::script::literals::quoted;
 use super::shell::errors::ShellError;
 use super::shell::session::Session;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::progress::Progress;
 use crate::output::{StandardOutput, print};

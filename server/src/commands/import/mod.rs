@@ -30,7 +30,7 @@ use super::script::survey;
 use super::shell::errors::ShellError;
 use super::shell::session::Session;
 use super::shell::{Settings, load_script};
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::print;
 

@@ -19,7 +19,7 @@ use ureq::http::Method;
 use super::nodes::{NodeProcess, ProcessState};
 use super::{DATABASE, ports};
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::commands::{commit_change, db};
 use crate::exit::Failure;
 

@@ -29,8 +29,8 @@ use self::nodes::NodeProcess;
 use self::observer::StatusPoller;
 use self::script::{Script, ScriptStep};
 use self::writer::Writer;
-use super::shell::connect_failure;
 use super::signals;
+use crate::api_client::connect_failure;
 use crate::exit::Failure;
 
 /// Name of the playground's database.

@@ -16,7 +16,7 @@ use super::DATABASE;
 use super::board::Board;
 use super::nodes::ProcessState;
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 
 /// Interval and timeout for polling each node's log position.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

@@ -14,7 +14,7 @@ use self::backup::Backup;
 use super::backups::StoreArgs;
 use super::warn_if_pending;
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::print;
 

@@ -27,7 +27,7 @@ use super::backups::{StoreArgs, recipients, working_dir};
 use super::database_file::DatabaseFile;
 use super::{commit_change, db, new_database};
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::print;
 use crate::output::terminal::{confirm, progress_style};

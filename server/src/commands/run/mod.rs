@@ -15,7 +15,7 @@ use quorate_client::pointer_file::{MAP_VARIABLE, Mapping, URL_VARIABLE, is_point
 
 use super::shell::sqlite3;
 use crate::api_client::NativeTarget;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 
 /// The name that Cargo gives the library.

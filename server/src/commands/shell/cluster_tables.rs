@@ -9,7 +9,7 @@ use quorate_node::configuration::CopyStatus;
 use quorate_service::api::copy_status::CopyStatusView;
 
 use crate::api_client::Client;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::output::table;
 
 fn owner(layout: &Layout, shard: &LayoutShard) -> String {

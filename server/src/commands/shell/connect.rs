@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use quorate_client::{Client, Options};
 
-use super::errors::connect_failure;
 use crate::api_client::NativeTarget;
-use crate::cli::{Target, parse_database_name};
+use crate::api_client::connect_failure;
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 
 /// A connected client and the requested database.

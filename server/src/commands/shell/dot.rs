@@ -10,7 +10,7 @@ use super::interpreter::Interpreter;
 use super::session::Session;
 use super::settings::{parse_switch, unescaped};
 use super::{cluster_tables, files};
-use crate::cli::parse_database_name;
+use crate::args::parse_database_name;
 use crate::commands::input::{Input, TextEncoding};
 use crate::commands::row_format::{OutputMode, text_of};
 use crate::commands::script::literals::quoted;

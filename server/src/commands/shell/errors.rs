@@ -1,10 +1,9 @@
 //! Converts client errors to shell messages and exit codes.
 
-use quorate_client::{ConnectError, Error, SqlErrorKind};
+use quorate_client::{Error, SqlErrorKind};
 use quorate_node::client::Layout;
 use quorate_node::sql::RequestError;
 use quorate_service::hrana::StreamError;
-use quorate_service::native::is_version_refusal;
 
 use crate::exit::Failure;
 
@@ -127,27 +126,6 @@ fn kind(code: &str) -> fn(String) -> Failure {
     }
 }
 
-/// Converts a connection error, adding advice.
-pub(crate) fn connect_failure(error: &ConnectError) -> Failure {
-    match error {
-        ConnectError::InvalidUrl { .. } | ConnectError::Tls { .. } => {
-            Failure::Usage(error.to_string())
-        }
-        ConnectError::Refused { reason } if is_version_refusal(reason) => {
-            Failure::Refused(format!("the cluster rejected this client: {reason}"))
-        }
-        ConnectError::Refused { reason } => Failure::PermissionDenied(format!(
-            "the cluster rejected this client: {reason}. Pass a user token with QUORATE_TOKEN, \
-             --token or --token-file, or use --data on a node's host"
-        )),
-        ConnectError::Resolve { .. } | ConnectError::NoServer { .. } => Failure::NoNode(format!(
-            "{error}. Check that the nodes are running (`quorate status`) and that this is their \
-             client address (`quorate start --client`, port 2424 by default)"
-        )),
-        ConnectError::Random => Failure::Refused(error.to_string()),
-    }
-}
-
 /// Describes why a statement failed.
 pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
     match error {
@@ -190,7 +168,10 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_client::ConnectError;
+
     use super::*;
+    use crate::api_client::connect_failure;
 
     #[test]
     fn client_of_another_version_is_not_told_to_pass_a_token() {

@@ -26,7 +26,7 @@ use quorate_service::escape::printable;
 use self::completion::{CompletionNames, NAMES_MAX};
 use self::editor::{Input, LineEditor};
 use self::errors::ShellError;
-pub(crate) use self::errors::{connect_failure, describe_client_error};
+pub(crate) use self::errors::describe_client_error;
 use self::interpreter::Interpreter;
 pub(super) use self::load::load_script;
 pub(crate) use self::server_tracker::ServerTracker;
@@ -35,7 +35,7 @@ pub(super) use self::settings::Settings;
 use super::input::{self, TextEncoding};
 use super::row_format::FormatArgs;
 use super::script::statement;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::terminal;
 

@@ -9,8 +9,8 @@ use quorate_node::client::{Layout, LayoutShard};
 use quorate_node::configuration::MAIN;
 use quorate_node::sql::{Rows, Statement, Value};
 use quorate_service::escape::printable;
+use quorate_service::gateway::remote::ProxyCaller;
 use quorate_service::hrana::{EmbeddedStream, StreamError, StreamedRows};
-use quorate_service::proxy::ProxyCaller;
 use quorate_sqlite::is_query;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind};
@@ -18,12 +18,12 @@ use tokio::signal::unix::{Signal, SignalKind};
 use super::connect::{self, ShellConnection};
 use super::errors::ShellError;
 use super::server_tracker::ServerTracker;
-use crate::cli::Target;
+use crate::args::Target;
 use crate::commands::row_format::text_of;
 use crate::commands::script::statement::first_word;
 use crate::commands::signals;
 use crate::exit::Failure;
-use crate::output::terminal::{self};
+use crate::output::terminal;
 
 /// Timeout for the first layout.
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ impl Session {
 
     pub(super) fn new(runtime: Runtime, connected: ShellConnection) -> Result<Self, Failure> {
         let ShellConnection { client, options, database, shard, data } = connected;
-        let caller = ProxyCaller::standalone(options, client.clone()).map_err(Failure::refused)?;
+        let caller = ProxyCaller::standalone(options, client.clone());
         let mut watch = client.watch();
         let layout = watch.wait_for(|view| view.layout.cluster.is_some());
         runtime.block_on(async { _ = tokio::time::timeout(LAYOUT_TIMEOUT, layout).await });

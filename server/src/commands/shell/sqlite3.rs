@@ -10,10 +10,11 @@ use quorate_client::Client;
 use quorate_client::pointer_file::{PointerFile, Target};
 
 use super::connect::ShellConnection;
-use super::errors::{ShellError, connect_failure};
+use super::errors::ShellError;
 use super::interpreter::Interpreter;
 use super::session::Session;
 use super::settings::Settings;
+use crate::api_client::connect_failure;
 use crate::commands::input::TextEncoding;
 use crate::commands::row_format::{OutputMode, RowFormat};
 use crate::commands::run::programs;

@@ -14,7 +14,7 @@ use self::results::Printer;
 use super::row_format::FormatArgs;
 use super::script::statement::split;
 use crate::api_client::Client;
-use crate::cli::{Target, parse_database_name};
+use crate::args::{Target, parse_database_name};
 use crate::exit::Failure;
 use crate::output::{print, print_json};
 

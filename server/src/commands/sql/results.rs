@@ -3,7 +3,7 @@
 use std::fmt;
 
 use quorate_node::sql::Value;
-use quorate_service::http::routes::sql::value;
+use quorate_service::api::sql::value;
 use serde::Deserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 

@@ -48,9 +48,9 @@ use super::{Gateway, RequestContext};
 use crate::admission::{budget, request_bytes_max};
 use crate::counted::Counted;
 use crate::gateway::Backend;
-use crate::http::request_body::{count, parse_with};
-use crate::http::upgrade::UpgradeGuard;
 use crate::shutdown::Phase;
+use crate::web::request_body::{count, parse_with};
+use crate::web::upgrade::UpgradeGuard;
 
 /// Bytes that a client may send until its first `hello` is complete. This keeps unauthenticated
 /// clients from filling memory with large messages.

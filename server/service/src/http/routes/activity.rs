@@ -18,8 +18,9 @@ use super::databases::not_in_cluster;
 use super::status::{STATS_TIMEOUT, collect};
 use crate::api::activity::{ActivityList, ActivityView};
 use crate::auth::{Need, Principal};
-use crate::http::body::NoBody;
-use crate::http::{App, error_response, unavailable};
+use crate::http::App;
+use crate::web::body::NoBody;
+use crate::web::{error_response, unavailable};
 
 /// How long a cancellation waits for its effect, and how often it checks.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,7 +90,11 @@ async fn listing(app: &App, principal: &Principal) -> Result<Listing, Response> 
         };
         for Activity { id, log, user, client, age, state, holds_lock, sql } in stats.activity {
             let Some(shard) = config.shard_of(log) else { continue };
-            if app.check(principal, Need::Database(shard.database_name, UserRole::Admin)).is_err() {
+            if app
+                .auth
+                .check(principal, Need::Database(shard.database_name, UserRole::Admin))
+                .is_err()
+            {
                 continue;
             }
             let text = format!("{server}:{id}");

@@ -19,9 +19,10 @@ use crate::api::backup::RecipientsRequest;
 use crate::api::confirmation::Hazard;
 use crate::api::version::{VersionRequest, VersionView};
 use crate::auth::Principal;
-use crate::http::body::JsonBody;
+use crate::http::App;
 use crate::http::confirmed::Confirmed;
-use crate::http::{ApiError, App, unavailable};
+use crate::web::body::JsonBody;
+use crate::web::{ApiError, unavailable};
 
 pub(crate) async fn tie_breakers(
     State(app): State<App>,

@@ -23,7 +23,8 @@ use tokio::time::{Instant, sleep};
 use super::databases::not_in_cluster;
 use super::remote_copy::RemoteCopy;
 use crate::auth::Principal;
-use crate::http::{ApiError, App, access_unconfirmed, unavailable};
+use crate::http::{App, access_unconfirmed};
+use crate::web::{ApiError, unavailable};
 
 /// How long the owner may take to confirm the last write, and then a copy to become available.
 const PATIENCE: Duration = Duration::from_secs(20);

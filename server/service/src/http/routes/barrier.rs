@@ -9,7 +9,8 @@ use quorate_node::wire::BarrierScope;
 use quorate_node::{ClusterError, Command, CommandReply, ConfigVersion};
 
 use crate::api::admin::Change;
-use crate::http::{ApiError, App};
+use crate::http::App;
+use crate::web::ApiError;
 
 /// After this time the response lists the servers that are not ready.
 const TIMEOUT: Duration = Duration::from_secs(15);

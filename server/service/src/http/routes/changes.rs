@@ -18,6 +18,6 @@ pub(crate) async fn serve(
     params: Result<Query<ChangesParams>, QueryRejection>,
     headers: HeaderMap,
 ) -> Response {
-    let backend = Backend::Node(app.clone(), principal);
+    let backend = Backend::Node(app.node.clone(), principal);
     changes::serve((backend, &app.feeds, &app.shutdown), database, params, &headers).await
 }

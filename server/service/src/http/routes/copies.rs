@@ -15,8 +15,9 @@ use super::sql::ShardParam;
 use crate::api::copy_status::{CopyStatusView, copy_views};
 use crate::api::maintenance::{SyncBody, SyncStarted};
 use crate::auth::Principal;
-use crate::http::body::JsonBodyOrDefault;
-use crate::http::{ApiError, App};
+use crate::http::App;
+use crate::web::ApiError;
+use crate::web::body::JsonBodyOrDefault;
 
 pub(crate) async fn list(
     State(app): State<App>,

@@ -27,10 +27,11 @@ use crate::api::databases::{
 };
 use crate::api::settings::SettingsJson;
 use crate::auth::{AuthRejection, Need, Principal};
-use crate::http::body::{Empty, JsonBody, JsonBodyOrDefault, NoBody};
+use crate::http::App;
 use crate::http::confirmed::Confirmed;
-use crate::http::{ApiError, App, unavailable};
 use crate::random::random_bytes;
+use crate::web::body::{Empty, JsonBody, JsonBodyOrDefault, NoBody};
+use crate::web::{ApiError, unavailable};
 
 /// What an admin of some databases may set. Placement, quorums and limits stay with the cluster's
 /// admin.
@@ -258,9 +259,9 @@ fn authorize(
     name: &str,
     is_basic: bool,
 ) -> Result<(), AuthRejection> {
-    match is_basic && app.check(principal, Need::Database(name, UserRole::Admin)).is_ok() {
+    match is_basic && app.auth.check(principal, Need::Database(name, UserRole::Admin)).is_ok() {
         true => Ok(()),
-        false => app.authorize(principal, Need::Admin, || "a change of a database".to_owned()),
+        false => app.auth.authorize(principal, Need::Admin, || "a change of a database".to_owned()),
     }
 }
 

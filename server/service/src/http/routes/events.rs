@@ -15,8 +15,9 @@ use tokio::sync::broadcast::error::RecvError;
 use crate::auth::{Need, Principal};
 use crate::http::layout_feed::LayoutUpdate;
 use crate::http::subscribers::Subscription;
-use crate::http::{App, EVENTS_MAX, unavailable};
+use crate::http::{App, EVENTS_MAX};
 use crate::shutdown::Phase;
+use crate::web::unavailable;
 
 /// Keep-alive interval, so that both ends detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);

@@ -19,7 +19,8 @@ use super::{barrier, databases, preview, restore};
 use crate::api::databases::{CreateRequest, ImportRequest};
 use crate::api::maintenance::RestoreResponse;
 use crate::auth::Principal;
-use crate::http::{ApiError, App, DATABASE_BODY_BYTES_MAX, unavailable};
+use crate::http::{App, DATABASE_BODY_BYTES_MAX};
+use crate::web::{ApiError, unavailable};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

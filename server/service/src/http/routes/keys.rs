@@ -14,8 +14,9 @@ use super::databases::{not_found, not_in_cluster};
 use crate::api::admin::Change;
 use crate::api::users::{KeyRequest, KeyView};
 use crate::auth::{ISSUED_AHEAD_MAX, Principal, format_public_key, parse_public_key, unix_time};
-use crate::http::body::{Empty, JsonBody, NoBody};
-use crate::http::{ApiError, App};
+use crate::http::App;
+use crate::web::ApiError;
+use crate::web::body::{Empty, JsonBody, NoBody};
 
 /// How often a revocation checks whether its time has passed.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -26,7 +26,9 @@ use quorate_system::metrics::{
 };
 
 use crate::api::view::StatusView;
-use crate::http::{App, ClientMetrics, unavailable};
+use crate::gateway::ClientMetrics;
+use crate::http::App;
+use crate::web::unavailable;
 
 pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> {
     let view = app.view().await?;

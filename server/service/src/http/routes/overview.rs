@@ -13,8 +13,9 @@ use serde::Serialize;
 use crate::api::cluster_stats::{ShardRow, StatsSections, WriteAvailability};
 use crate::api::view::StatusView;
 use crate::auth::Principal;
+use crate::http::App;
 use crate::http::timeline::TimelineEvent;
-use crate::http::{App, unavailable};
+use crate::web::unavailable;
 
 /// The response of `/overview`.
 #[derive(Debug, Serialize)]

@@ -11,7 +11,8 @@ use quorate_node::sql::{Consistency, Reply, Value};
 
 use crate::api::databases::{ChangePlan, PlannedChanges};
 use crate::api::settings::SettingsJson;
-use crate::http::{ApiError, App};
+use crate::http::App;
+use crate::web::ApiError;
 
 /// Timeout for each query that summarizes a shard to be dropped.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);

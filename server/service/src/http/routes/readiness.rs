@@ -14,7 +14,8 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::auth::{self, Need, Peer};
-use crate::http::{App, error_response};
+use crate::http::App;
+use crate::web::error_response;
 
 /// The reason for not being ready during a graceful shutdown.
 pub(crate) const SHUTTING_DOWN: &str = "shutting down";
@@ -49,11 +50,11 @@ pub(crate) async fn serve(
         app.handle.configuration().is_some_and(|config| !HostState::of(&config).users.is_empty());
     let mut is_detailed = !has_users;
     if has_users && (probe.db.is_some() || headers.contains_key(header::AUTHORIZATION)) {
-        match (auth::authenticate(&app, &peer, &headers).await, &probe.db) {
-            (Ok(principal), Some(db)) if app.check(&principal, Need::Inspect(db)).is_err() => {
+        match (auth::authenticate(&app.auth, &peer, &headers).await, &probe.db) {
+            (Ok(principal), Some(db)) if app.auth.check(&principal, Need::Inspect(db)).is_err() => {
                 return readiness_response(Some(REASON_WITHHELD.to_owned()));
             }
-            (Ok(principal), _) => is_detailed = app.check(&principal, Need::Monitor).is_ok(),
+            (Ok(principal), _) => is_detailed = app.auth.check(&principal, Need::Monitor).is_ok(),
             (Err(rejection), Some(_)) => return rejection.into_response(),
             (Err(_), None) => {}
         }

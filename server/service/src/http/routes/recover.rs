@@ -18,8 +18,9 @@ use super::barrier::{self, Changed};
 use super::databases::not_in_cluster;
 use crate::api::admin::Change;
 use crate::auth::Principal;
-use crate::http::body::JsonBody;
-use crate::http::{ApiError, App, access_unconfirmed};
+use crate::http::{App, access_unconfirmed};
+use crate::web::ApiError;
+use crate::web::body::JsonBody;
 
 /// How long a request is repeated while servers connect or open their copies.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -11,7 +11,7 @@ use super::barrier::{self, Changed};
 use crate::api::admin::{FinishRequest, RestorationRequest};
 use crate::auth::Principal;
 use crate::http::App;
-use crate::http::body::JsonBody;
+use crate::web::body::JsonBody;
 
 pub(crate) async fn begin(
     State(app): State<App>,

@@ -23,8 +23,9 @@ use super::upload::{Upload, quota_of, rejected};
 use super::{barrier, recover};
 use crate::api::confirmation::Hazard;
 use crate::api::maintenance::RestoreResponse;
+use crate::http::App;
 use crate::http::confirmed::Confirmed;
-use crate::http::{ApiError, App};
+use crate::web::ApiError;
 
 /// Default and maximum timeout, counted from the end of the upload.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3600);

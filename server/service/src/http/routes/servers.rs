@@ -21,8 +21,8 @@ use crate::api::admin::{DrainRequest, RegistrationRequest, RoleRequest};
 use crate::api::confirmation::Hazard;
 use crate::auth::{Principal, unix_time};
 use crate::http::App;
-use crate::http::body::{JsonBody, NoBody};
 use crate::http::confirmed::Confirmed;
+use crate::web::body::{JsonBody, NoBody};
 
 pub(crate) async fn list(State(app): State<App>) -> Result<Json<Value>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;

@@ -16,7 +16,7 @@ use super::sql::{ShardParam, shard_error_response};
 use crate::api::sql::OnceBody;
 use crate::auth::Principal;
 use crate::http::App;
-use crate::http::body::NoBody;
+use crate::web::body::NoBody;
 
 /// Timeout for opening a session.
 const TIMEOUT: Duration = Duration::from_secs(10);

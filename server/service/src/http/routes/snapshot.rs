@@ -15,8 +15,9 @@ use quorate_node::{Command, CommandError, CommandReply};
 use super::sql::ShardParam;
 use crate::api::backup::{SnapshotBody, SnapshotView};
 use crate::auth::{Need, Principal};
-use crate::http::body::JsonBodyOrDefault;
-use crate::http::{ApiError, App, error_response, unavailable};
+use crate::http::App;
+use crate::web::body::JsonBodyOrDefault;
+use crate::web::{ApiError, error_response, unavailable};
 
 /// Default and maximum time to wait for the upload.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -45,7 +46,7 @@ pub(crate) async fn snapshot(
         )) => error_response(StatusCode::CONFLICT, &error.to_string()),
         // The cause may name the backup store.
         Ok(CommandReply::Failed(CommandError::BackupSnapshot(SnapshotFailure::Failed(_))))
-            if app.check(&principal, Need::Monitor).is_err() =>
+            if app.auth.check(&principal, Need::Monitor).is_err() =>
         {
             unavailable(
                 "the snapshot was not stored; the cause requires a role on the whole cluster",

@@ -1,5 +1,6 @@
 //! `POST /db/{db}/execute` and `/query`: runs transactions sent as JSON.
 
+use crate::api::sql::{STATEMENTS_MAX, value};
 use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
@@ -7,7 +8,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD as BASE64, STANDARD_NO_PAD};
+use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_node::ClusterError;
 use quorate_node::CommandError;
 use quorate_node::configuration::UserRole;
@@ -28,13 +29,12 @@ use crate::api::sql::{
 use crate::auth::{Need, Principal};
 use crate::gateway::results::{HeldResults, RowFormat, array_placeholder, write_json};
 use crate::gateway::{Backend, describe_node_error, errors};
-use crate::http::request_body::LargeJson;
-use crate::http::{App, error_response};
+use crate::http::App;
+use crate::web::error_response;
+use crate::web::request_body::LargeJson;
 
 /// The longest timeout that a request can ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Maximum number of statements in a transaction.
-pub(crate) const STATEMENTS_MAX: usize = 128 * 1024;
 
 /// The format of spooled rows, which equals that of [`value_to_json`].
 static ROW_FORMAT: RowFormat = RowFormat {
@@ -81,7 +81,8 @@ pub(crate) async fn execute(
     Query(params): Query<ShardParam>,
     LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    run(&Backend::Node(app, principal), database, params.shard, body, SqlAccess::Write).await
+    run(&Backend::Node(app.node.clone(), principal), database, params.shard, body, SqlAccess::Write)
+        .await
 }
 
 pub(crate) async fn query(
@@ -91,7 +92,8 @@ pub(crate) async fn query(
     Query(params): Query<ShardParam>,
     LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    run(&Backend::Node(app, principal), database, params.shard, body, SqlAccess::Read).await
+    run(&Backend::Node(app.node.clone(), principal), database, params.shard, body, SqlAccess::Read)
+        .await
 }
 
 /// Runs a transaction and builds the response.
@@ -209,37 +211,6 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
         }
     };
     Ok(Statement { sql, args, named, ..Statement::default() })
-}
-
-/// Converts a JSON parameter to an SQL value. The padding of base64 is optional.
-pub fn value(json: serde_json::Value) -> Result<Value, String> {
-    use serde_json::Value as Json;
-    Ok(match json {
-        Json::Null => Value::Null,
-        Json::Bool(flag) => Value::Integer(i64::from(flag)),
-        Json::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(integer), _) => Value::Integer(integer),
-            // Converting to a real would lose precision.
-            (None, _) if number.is_u64() => {
-                return Err(format!("{number} is larger than a 64-bit integer; pass it as text"));
-            }
-            (None, Some(real)) => Value::Real(real),
-            (None, None) => return Err(format!("{number} is neither a 64-bit integer nor a real")),
-        },
-        Json::String(text) => Value::Text(text),
-        Json::Object(object) => {
-            let text =
-                if object.len() == 1 { object.get("base64").and_then(Json::as_str) } else { None };
-            let text =
-                text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
-            Value::Blob(
-                STANDARD_NO_PAD
-                    .decode(text.trim_end_matches('='))
-                    .map_err(|error| format!("blob value is not valid base64: {error}"))?,
-            )
-        }
-        Json::Array(_) => return Err("an array is not a valid parameter value".into()),
-    })
 }
 
 /// The rows of a statement in a response.

@@ -23,7 +23,8 @@ use serde::Deserialize;
 
 use crate::api::cluster_stats::{ClusterStats, ClusterStatsBuilder, StatsSections};
 use crate::api::view::StatusView;
-use crate::http::{ApiError, App, error_response, unavailable};
+use crate::http::App;
+use crate::web::{ApiError, error_response, unavailable};
 
 /// Timeout for the other servers' statistics.
 pub(super) const STATS_TIMEOUT: Duration = Duration::from_secs(2);

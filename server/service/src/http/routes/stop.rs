@@ -14,9 +14,10 @@ use serde_json::json;
 
 use crate::api::admin::{StopRequest, StopResponse};
 use crate::auth::Principal;
-use crate::http::body::JsonBodyOrDefault;
-use crate::http::{App, unavailable};
+use crate::http::App;
 use crate::shutdown::Phase;
+use crate::web::body::JsonBodyOrDefault;
+use crate::web::unavailable;
 
 /// How long the other servers have to say whether they are stopping too.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);

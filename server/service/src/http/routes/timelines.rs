@@ -6,7 +6,8 @@ use axum::response::Response;
 use quorate_backup_store::{BackupReader, BackupStore};
 
 use crate::api::timelines::TimelineView;
-use crate::http::{App, unavailable};
+use crate::http::App;
+use crate::web::unavailable;
 
 pub(crate) async fn list(State(app): State<App>) -> Result<Json<Vec<TimelineView>>, Response> {
     let Some(location) = app.backup_location.get().cloned() else { return Ok(Json(Vec::new())) };

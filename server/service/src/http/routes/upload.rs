@@ -10,7 +10,8 @@ use quorate_copies::UploadFile;
 use quorate_node::configuration::{HostState, SqlSettings};
 use quorate_sqlite::AdoptError;
 
-use crate::http::{App, error_response};
+use crate::http::App;
+use crate::web::error_response;
 
 /// The upload is written to disk in chunks of this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;

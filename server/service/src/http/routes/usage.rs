@@ -33,7 +33,7 @@ pub(crate) async fn of_all(
 ) -> Result<Json<UsageReport>, Response> {
     let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
     let is_admin =
-        |name: &str| app.check(&principal, Need::Database(name, UserRole::Admin)).is_ok();
+        |name: &str| app.auth.check(&principal, Need::Database(name, UserRole::Admin)).is_ok();
     let shards = config.shards().filter(|shard| is_admin(shard.database_name)).collect();
     report(&app, shards, StatsDetail::Load).await.map(Json)
 }

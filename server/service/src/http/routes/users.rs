@@ -20,8 +20,9 @@ use crate::api::users::{
     UserView,
 };
 use crate::auth::{self, Need, Principal, is_expired, unix_time};
-use crate::http::body::{JsonBody, JsonBodyOrDefault, NoBody};
-use crate::http::{ApiError, App};
+use crate::http::App;
+use crate::web::ApiError;
+use crate::web::body::{JsonBody, JsonBodyOrDefault, NoBody};
 
 /// `GET /identity`: the caller's own name and role.
 pub(crate) async fn identity(
@@ -32,7 +33,7 @@ pub(crate) async fn identity(
         "user": principal.name(),
         "role": principal.cluster_role(app.handle.configuration().as_deref()),
         "anonymous": principal.is_anonymous(),
-        "administers_databases": app.check(&principal, Need::SomeAdmin).is_ok(),
+        "administers_databases": app.auth.check(&principal, Need::SomeAdmin).is_ok(),
     }))
 }
 

@@ -14,7 +14,7 @@ use quorate_node::{Command, CommandReply};
 use super::sql::{ShardParam, command_error_response, shard_error_response};
 use crate::api::maintenance::{Comparison, CopyView, VerifyBody};
 use crate::http::App;
-use crate::http::body::JsonBodyOrDefault;
+use crate::web::body::JsonBodyOrDefault;
 
 /// Default and maximum time to wait for the hashes.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -42,9 +42,10 @@ impl AsyncWrite for BufferedWriter {
 fn connection() -> (ClientConnection, impl Sized) {
     let (app, inbox) = crate::test_support::app();
     let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
-    let principal = authenticate_client(&app, &peer, None).expect("a local client is admitted");
+    let principal =
+        authenticate_client(&app.auth, &peer, None).expect("a local client is admitted");
     let (sender, layouts) = watch::channel(Arc::default());
-    (ClientConnection::new(app, principal, layouts), (inbox, sender))
+    (ClientConnection::new(app.node.clone(), principal, layouts), (inbox, sender))
 }
 
 #[tokio::test]
@@ -119,7 +120,7 @@ async fn client_of_a_distant_release_is_refused() {
     distant.versions = quorate_node::ClusterVersion(200).into();
     wire::frame(&distant, &mut hello);
     client_end.write_all(&hello).await.unwrap();
-    let served = serve(app, server_end, peer, layouts, stop_rx).await;
+    let served = serve(app.node.clone(), server_end, peer, layouts, stop_rx).await;
     assert!(matches!(served, Err(ConnectionError::VersionMismatch)));
     let response = MessageReader::<_, ToClient>::new(client_end, 1024).next().await;
     let refusal = ToClient::Refused { reason: VERSION_REFUSAL.to_owned(), permanent: true };

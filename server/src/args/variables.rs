@@ -3,11 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use clap::CommandFactory as _;
 use quorate_client::pointer_file::{MAP_VARIABLE, URL_VARIABLE};
 use tracing::warn;
 
-use super::Cli;
 use crate::exit::Failure;
 
 const PREFIX: &str = "QUORATE_";
@@ -21,17 +19,20 @@ const MISSPELLED_LETTERS_MIN: usize = 4;
 ///
 /// # Errors
 /// [`Failure::Usage`] if an unknown variable resembles one of `subcommand`.
-pub(crate) fn check_variables(subcommand: &str) -> Result<(), Failure> {
+pub(crate) fn check_variables(cli: &clap::Command, subcommand: &str) -> Result<(), Failure> {
     let all = std::env::vars_os().filter_map(|(name, value)| {
         Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
     });
-    check(subcommand, all)
+    check(cli, subcommand, all)
 }
 
-fn check(subcommand: &str, all: impl Iterator<Item = (String, String)>) -> Result<(), Failure> {
-    let cli = Cli::command();
+fn check(
+    cli: &clap::Command,
+    subcommand: &str,
+    all: impl Iterator<Item = (String, String)>,
+) -> Result<(), Failure> {
     let own = cli.find_subcommand(subcommand).map(variables_of).unwrap_or_default();
-    let known = variables_of(&cli);
+    let known = variables_of(cli);
     for (name, value) in all {
         let Some(given) = name.strip_prefix(PREFIX) else { continue };
         if name == "QUORATE_PASSWORD" && subcommand == "start" {
@@ -79,10 +80,13 @@ fn resembles(given: &str, known: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
+    use crate::cli::Cli;
 
     fn check_one(name: &str, value: &str) -> Result<(), Failure> {
-        check("start", [(format!("{PREFIX}{name}"), value.to_owned())].into_iter())
+        check(&Cli::command(), "start", [(format!("{PREFIX}{name}"), value.to_owned())].into_iter())
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::shutdown::{Phase, Shutdown};
 
 /// The listener's side of one connection that may be upgraded.
 #[derive(Clone)]
-pub(super) struct UpgradeTracker {
+pub(crate) struct UpgradeTracker {
     /// Has one receiver for each guard.
     guards: watch::Sender<()>,
     read_allowance: Arc<AtomicU64>,
@@ -24,22 +24,22 @@ pub(super) struct UpgradeTracker {
 }
 
 impl UpgradeTracker {
-    pub(super) fn new(shutdown: Shutdown) -> Self {
+    pub(crate) fn new(shutdown: Shutdown) -> Self {
         let read_allowance = Arc::new(AtomicU64::new(u64::MAX));
         Self { guards: watch::Sender::new(()), read_allowance, shutdown }
     }
 
     /// Wraps the connection's stream, so that a guard can limit reads from it.
-    pub(super) fn limit_reads<S>(&self, stream: S) -> ReadLimit<S> {
+    pub(crate) fn limit_reads<S>(&self, stream: S) -> ReadLimit<S> {
         ReadLimit { stream, allowance: Arc::clone(&self.read_allowance) }
     }
 
-    pub(super) fn guard(&self) -> UpgradeGuard {
+    pub(crate) fn guard(&self) -> UpgradeGuard {
         UpgradeGuard { _slot: self.guards.subscribe(), tracker: self.clone() }
     }
 
     /// Waits until all guards have been dropped.
-    pub(super) async fn finished(&self) {
+    pub(crate) async fn finished(&self) {
         self.guards.closed().await;
     }
 }
@@ -66,7 +66,7 @@ impl UpgradeGuard {
 }
 
 /// A stream whose reads fail once its allowance is used up.
-pub(super) struct ReadLimit<S> {
+pub(crate) struct ReadLimit<S> {
     stream: S,
     /// How many more bytes may be read. It starts at `u64::MAX`, which means no limit.
     allowance: Arc<AtomicU64>,

@@ -21,13 +21,13 @@ use crate::counted::{Allowance, Counted};
 const ALLOWANCE: Allowance = Allowance { bytes: 16 << 20, elements: usize::MAX };
 
 /// A required JSON body.
-pub(crate) struct JsonBody<T>(pub(super) T);
+pub(crate) struct JsonBody<T>(pub(crate) T);
 
 /// An optional JSON body.
-pub(crate) struct JsonBodyOrDefault<T>(pub(super) T);
+pub(crate) struct JsonBodyOrDefault<T>(pub(crate) T);
 
 /// A value that must be written as an object. serde would also read a struct from an array.
-pub(super) struct Object<T>(pub(super) T);
+pub(crate) struct Object<T>(pub(crate) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

@@ -30,7 +30,7 @@ const DRAIN_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
 /// No valid request has a longer list. The margin leaves it to the specific limits to report a
 /// request that is a little too long.
-const LIST_LENGTH_MAX: usize = 2 * super::routes::sql::STATEMENTS_MAX;
+const LIST_LENGTH_MAX: usize = 2 * crate::api::sql::STATEMENTS_MAX;
 
 /// The memory of the few lists of a tiny request, with their spare capacity.
 const ESSENTIAL_BYTES_MAX: usize = 4 * TINY_BYTES_MAX;

@@ -16,7 +16,7 @@ pub(crate) enum Borrower {
 
 impl Borrower {
     /// Asks the kernel who has connected from `peer` to `local`.
-    pub(super) fn of(peer: SocketAddr, local: SocketAddr) -> Self {
+    pub(crate) fn of(peer: SocketAddr, local: SocketAddr) -> Self {
         match owner_of(peer, local) {
             Ok(Some(user)) if user == geteuid().as_raw() => Self::Trusted,
             Ok(_) => Self::Stranger,

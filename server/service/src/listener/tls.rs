@@ -121,7 +121,7 @@ impl Tls {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
         let mut chain =
             current.cert.iter().map_while(|it| x509_cert::Certificate::from_der(it).ok());
-        let now = crate::auth::unix_time();
+        let now = crate::clock::unix_time();
         chain.find_map(|certificate| {
             let validity = certificate.tbs_certificate().validity();
             if now > validity.not_after.to_unix_duration().as_secs() {

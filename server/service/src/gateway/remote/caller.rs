@@ -12,8 +12,8 @@ use quorate_node::sql::{
 };
 use tokio::time::{Instant, timeout_at};
 
+use super::Remote;
 use super::pool::TokenKey;
-use super::{Proxy, ProxyState};
 use crate::auth::AuthRejection;
 use crate::timeouts::ClientTimeouts;
 
@@ -25,7 +25,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A client of the proxy, identified by a token that the cluster validates.
 #[derive(Clone)]
 pub struct ProxyCaller {
-    proxy: Proxy,
+    remote: Arc<Remote>,
     token_key: TokenKey,
     token: Option<Arc<str>>,
     /// The shard for requests that name none, instead of `main`.
@@ -33,18 +33,18 @@ pub struct ProxyCaller {
 }
 
 impl ProxyCaller {
-    pub(super) fn new(proxy: Proxy, token: Option<Arc<str>>) -> Self {
-        Self { proxy, token_key: TokenKey::of(token.as_deref()), token, default_shard: None }
+    pub(crate) fn new(remote: Arc<Remote>, token: Option<Arc<str>>) -> Self {
+        Self { remote, token_key: TokenKey::of(token.as_deref()), token, default_shard: None }
     }
 
     /// A caller without a listening proxy, which uses the connected `client` that was created from
     /// `options`.
-    pub fn standalone(options: Options, client: Client) -> std::io::Result<Self> {
+    pub fn standalone(options: Options, client: Client) -> Self {
         let timeouts = ClientTimeouts::with_request(options.timeout);
-        let proxy = ProxyState::new(options, None, timeouts)?;
-        let caller = Self::new(Arc::clone(&proxy), proxy.default_token.clone());
-        proxy.pool.insert(caller.token_key, client);
-        Ok(caller)
+        let remote = Remote::new(options, None, timeouts);
+        let caller = Self::new(Arc::clone(&remote), remote.default_token.clone());
+        remote.pool.insert(caller.token_key, client);
+        caller
     }
 
     /// Returns a clone of this caller that uses `shard` for requests that name none.
@@ -58,12 +58,12 @@ impl ProxyCaller {
 
     /// How long a request may wait without making progress.
     pub(crate) fn request_timeout(&self) -> Duration {
-        self.proxy.timeouts.request()
+        self.remote.timeouts.request()
     }
 
     /// The server's name, or its short ID if the name is unknown.
     pub fn name_of(&self, node: NodeId) -> String {
-        match self.proxy.pool.existing(self.token_key) {
+        match self.remote.pool.existing(self.token_key) {
             Some(client) => client.layout().name_of(node),
             None => node.short(),
         }
@@ -75,7 +75,7 @@ impl ProxyCaller {
         let Request { database, shard, mut op, transaction, timeout } = request;
         let deadline = Instant::now() + timeout;
         if let Some(consistency) = op.consistency_mut() {
-            *consistency = with_default(*consistency, self.proxy.pool.default_consistency());
+            *consistency = with_default(*consistency, self.remote.pool.default_consistency());
         }
         let mut response = match self.client(deadline).await {
             Ok(client) => {
@@ -96,7 +96,7 @@ impl ProxyCaller {
     async fn client(&self, deadline: Instant) -> Result<Client, RequestError> {
         let mut last_error = "still resolving the servers' host names".to_owned();
         loop {
-            let client = self.proxy.pool.client(self.token_key, self.token.as_deref());
+            let client = self.remote.pool.client(self.token_key, self.token.as_deref());
             match timeout_at(deadline, client).await {
                 Ok(Ok(Some(client))) => return Ok(client),
                 Ok(Ok(None)) => last_error = "too many tokens are in use at this proxy".to_owned(),
@@ -135,10 +135,10 @@ impl ProxyCaller {
 
     /// Appends the seed servers to the error `last` if no server is connected.
     fn with_seed_servers(&self, last: String) -> String {
-        let client = self.proxy.pool.existing(self.token_key);
+        let client = self.remote.pool.existing(self.token_key);
         match client.is_some_and(|client| client.watch().borrow().current_server.is_some()) {
             true => last,
-            false => format!("{last}; the configured servers are {}", self.proxy.pool.servers()),
+            false => format!("{last}; the configured servers are {}", self.remote.pool.servers()),
         }
     }
 
@@ -169,12 +169,12 @@ impl ProxyCaller {
 
     /// Whether the cluster is known to reject this token.
     pub(crate) fn is_rejected(&self) -> bool {
-        let client = self.proxy.pool.existing(self.token_key);
+        let client = self.remote.pool.existing(self.token_key);
         client.is_some_and(|client| client.watch().borrow().rejection_reason.is_some())
     }
 
     /// Waits until `deadline` for a connection to a server. Returns the reason if there is none.
-    pub(super) async fn disconnected_reason(&self, deadline: Instant) -> Option<String> {
+    pub(crate) async fn disconnected_reason(&self, deadline: Instant) -> Option<String> {
         let client = self.client(deadline).await.ok()?;
         let mut view = client.watch();
         let connected =
@@ -183,7 +183,7 @@ impl ProxyCaller {
     }
 
     /// Returns the cluster client once the cluster has accepted this token.
-    pub(super) async fn authenticated_client(
+    pub(crate) async fn authenticated_client(
         &self,
         timeout: Duration,
     ) -> Result<Client, AuthRejection> {
@@ -259,8 +259,8 @@ mod tests {
 
     fn caller(token: Option<&str>) -> ProxyCaller {
         let options = Options::new(vec![("a.invalid".to_owned(), 7), ("127.0.0.1".to_owned(), 1)]);
-        let proxy = ProxyState::new(options, None, Default::default()).unwrap();
-        ProxyCaller::new(proxy, token.map(Into::into))
+        let remote = Remote::new(options, None, Default::default());
+        ProxyCaller::new(remote, token.map(Into::into))
     }
 
     #[test]

@@ -10,14 +10,14 @@ use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 
 /// A body that fails as soon as its client is no longer authorized.
-pub(super) struct ReauthorizingBody<F> {
+pub(crate) struct ReauthorizingBody<F> {
     body: Body,
     is_authorized: F,
 }
 
 impl<F: Fn() -> bool + Send + Unpin + 'static> ReauthorizingBody<F> {
     /// Wraps `body`, unless it is already complete.
-    pub(super) fn wrap(body: Body, is_authorized: F) -> Body {
+    pub(crate) fn wrap(body: Body, is_authorized: F) -> Body {
         if body.is_end_stream() { body } else { Body::new(Self { body, is_authorized }) }
     }
 }

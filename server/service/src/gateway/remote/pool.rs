@@ -11,7 +11,7 @@ use quorate_client::{Client, ConnectError, Options, ReadConsistency};
 use quorate_node::client::Layout;
 use tokio::sync::OnceCell;
 
-use super::Proxy;
+use super::Remote;
 use crate::auth::admin_token::has_admin_format;
 
 /// Maximum number of clients. One with a request or an open transaction is never evicted, because
@@ -206,10 +206,10 @@ impl Slot {
 }
 
 /// Drops idle clients periodically, for as long as the proxy runs.
-pub(super) async fn sweep(proxy: Proxy) {
+pub(crate) async fn sweep(remote: Arc<Remote>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        proxy.pool.sweep(Instant::now());
+        remote.pool.sweep(Instant::now());
     }
 }
 
