@@ -1,4 +1,5 @@
-//! A deterministic simulator that runs real [`quorate_node::Node`]s under fault injection.
+//! Runs real [`quorate_node::Node`]s deterministically under injected faults, without a real socket,
+//! file or clock.
 //!
 //! ```text
 //! seed -> Plan (which faults exist, rates, hosts) -> schedule (faults in time) -> World -> Report

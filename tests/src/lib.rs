@@ -1,4 +1,4 @@
-//! The harness for tests that run real `quorate` processes.
+//! The harness for tests that run real `quorate` processes, which it knows only from outside.
 //!
 //! ```no_run
 //! use quorate_tests::Lab;

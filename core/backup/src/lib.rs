@@ -1,4 +1,4 @@
-//! Continuous backup: copies each shard's snapshots and committed log entries to an object store.
+//! Decides what continuous backup uploads, checks and prunes, without knowing the object store.
 //!
 //! The owner of a shard runs an `Archiver`, which decides what to upload and delete. The driver
 //! executes each [`BackupCall`] and always answers it with a [`BackupResult`]. Invariants:
@@ -16,6 +16,7 @@
 //! * Content is uploaded only to the cluster's [`BackupRecipients`], and never in plain text by a
 //!   node that was started with keys. After a change of the keys, each shard gets a new snapshot.
 //! * The store is not trusted to keep anything. Other servers [`Audit`] it.
+#![forbid(unsafe_code)]
 
 mod archiver;
 mod audit;

@@ -1,4 +1,4 @@
-//! How much disk space and request memory a node may use. The crate does not know what uses them.
+//! Decides how much disk space and request memory a node may use, without knowing what uses them.
 #![forbid(unsafe_code)]
 
 pub mod budget;

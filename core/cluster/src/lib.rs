@@ -1,16 +1,17 @@
-//! The lifecycle of a self-forming cluster, as a pure, deterministic state machine.
+//! The lifecycle of a self-forming cluster, as a pure state machine that knows no SQL.
 //!
 //! Nodes discover each other, bootstrap or join a cluster, and keep its [`configuration`] in a Raft
 //! log. The leader of that log, the *coordinator*, removes a dynamic server that leaves or becomes
 //! unreachable, and records a static one as away. Clusters that meet merge. [`State::TABLE`] is the
 //! table of a node's transitions, and `examples/lifecycle.rs` runs a whole cluster in memory.
 //!
-//! Start reading at `lifecycle/mod.rs`, which has a map of the decisions. `control/coordinator.rs`
-//! says who may decide what, `health/mod.rs` how a slow server is found, and `peers/status.rs` what
+//! Start reading at `lifecycle/mod.rs`, which has a map of the decisions. Databases and their placement are
+//! in `catalog`, and merges in `merging`. `control/coordinator.rs` says who may decide what,
+//! `health/mod.rs` how a slow server is found, and `peers/status.rs` what
 //! it means that a peer is up.
 //!
 //! The comment on a rule names its test. Those that need databases are in `quorate-node`, under
-//! `src/node/tests`, or are scripted runs of the simulator; the others are in this crate.
+//! `src/tests`, or are scripted runs of the simulator; the others are in this crate.
 //!
 //! This crate uses no sockets, files, clocks, threads or OS randomness, and executes no SQL.
 //!

@@ -1,4 +1,4 @@
-//! The encoding of everything that Quorate sends or stores in binary form.
+//! The binary encoding of everything that Quorate sends or stores, which knows none of those types.
 //!
 //! It is [postcard](https://postcard.jamesmunns.com/wire-format), with one addition: a struct, or a
 //! variant with named fields, begins with a varint whose bit *n* says that field *n* is present. So a

@@ -1,9 +1,11 @@
-//! The cluster configuration as Quorate uses it: the lifecycle's part, and Quorate's own.
+//! Adds users, keys and SQL settings to the lifecycle's cluster configuration, without knowing how that
+//! is replicated.
 //!
 //! Servers, databases and shards are defined by [`quorate_cluster::configuration`], and are
 //! re-exported here. Quorate is the *host* of that crate. Its users, keys, origins and backup
 //! settings are the [`HostState`], which [`HostCommand`]s change, and each database has
 //! [`SqlSettings`].
+#![forbid(unsafe_code)]
 
 mod access;
 mod grants;

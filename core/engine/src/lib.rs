@@ -1,4 +1,5 @@
-//! The interface between a shard and the database engine that stores its copy.
+//! The interface to the database engine that stores a copy, which knows nothing of consensus or of
+//! SQLite's library.
 //!
 //! The engine makes no decisions. It executes, captures changes, rolls back, applies and commits on
 //! request, and any call may fail. The shard decides which node may run a transaction and when it
@@ -19,6 +20,7 @@
 //! in the same state as [`Engine::execute`]. A transaction without the write lock runs in a
 //! *workspace* instead (see [`PrivateOptions`]), and the writer repeats its
 //! [journal](Work::after) later.
+#![forbid(unsafe_code)]
 
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod conformance;

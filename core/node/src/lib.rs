@@ -1,4 +1,5 @@
-//! The logic of a Quorate node as a pure, deterministic state machine.
+//! Joins the lifecycle, the shards, sync and backup into one pure state machine, which does not know
+//! what drives it.
 //!
 //! This crate uses no sockets, files, clocks, threads or OS randomness. The same [`Node`] runs in
 //! production, driven by `quorate-runtime`, and in the simulator, driven by `quorate-sim`. It

@@ -1,4 +1,5 @@
-//! A sans-I/O implementation of Raft, used for the configuration log and for every shard log.
+//! Raft for one log, as a pure state machine that does not know what the entries mean. It runs the
+//! configuration log and every shard log.
 //!
 //! It follows Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm* (extended
 //! version), with these features from Ongaro's thesis: pre-vote (9.6), check-quorum (6.2),

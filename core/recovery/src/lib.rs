@@ -1,4 +1,5 @@
-//! Recovery from the permanent loss of a quorum, for `db recover` and `recover --unsafe`.
+//! Plans the recovery from the permanent loss of a quorum, without knowing how the survivors are
+//! surveyed. It serves `db recover` and `recover --unsafe`.
 //!
 //! A log without a quorum can commit nothing, not even a change of its voters, so Raft offers no
 //! way out. A recovery closes that log, and starts a new one from the best content that the running
@@ -16,6 +17,7 @@
 //!
 //! Recovery is unsafe because writes that only the missing servers held are lost, and because only
 //! the operator can know that those servers have stopped.
+#![forbid(unsafe_code)]
 
 mod api;
 mod directory;

@@ -1,4 +1,5 @@
-//! The state machine for one node's copy of one shard: a Raft replica and the SQL engine it drives.
+//! Runs one copy of one shard, a Raft replica and its SQL engine, without knowing other shards or the
+//! node's links.
 //!
 //! The Raft leader owns the shard and is the only node that runs write transactions. (While a
 //! static owner is unreachable, another leader acts as a caretaker and rejects inserts.) The owner
@@ -28,6 +29,7 @@
 //! | `Handover` | Leadership transfers and write pauses |
 //! | `LogRetention` | Compaction points and holds |
 //! | `Progress` | Probes of long-running requests |
+#![forbid(unsafe_code)]
 
 pub mod activity;
 mod api;

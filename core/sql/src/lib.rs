@@ -1,5 +1,5 @@
-//! The types in which SQL travels from a client to SQLite and back, and the client's side of the
-//! protocol as pure state machines.
+//! The requests, responses and pure state machines of an SQL client, which do not know how a server
+//! executes or replicates SQL.
 //!
 //! A request is an [`Op`] and [`Statements`]. Every hop passes both on unchanged, with its own
 //! id and deadline, and the [`Response`] returns the same way.

@@ -1,4 +1,5 @@
-//! Snapshot transfer: the full sync of a copy that cannot catch up from the Raft log.
+//! The protocol by which a copy gets a snapshot from another, which does not know how the files are
+//! stored or who should donate.
 //!
 //! A copy normally applies its shard's log, and catches up from it after downtime. It needs a
 //! snapshot if the leader has compacted the entries that it lacks, or if its file is corrupt or
@@ -18,6 +19,7 @@
 //!
 //! A restore distributes its uploaded file to every copy with the same protocol. The file is
 //! *staged* next to the live copy until a log entry installs it.
+#![forbid(unsafe_code)]
 
 mod api;
 mod donor;

@@ -1,4 +1,4 @@
-//! Continuous backup to a directory or S3, and point-in-time restore from it.
+//! Writes and reads backups in a directory or S3, without deciding what a running node uploads.
 //!
 //! [`quorate_backup`] decides what to upload; this module executes its calls, and reads
 //! backups without a running node. Layout under the configured location:
@@ -18,6 +18,7 @@
 //!
 //! Snapshots and segments are single zstd frames with a checksum, which may then be encrypted.
 //! No restore depends on modification times, on the order of listings or on conditional writes.
+#![forbid(unsafe_code)]
 
 mod audit;
 mod download;

@@ -1,5 +1,5 @@
-//! A client for a Quorate cluster. It discovers the servers, fails over between them and executes
-//! each write exactly once.
+//! A client that discovers a cluster's servers, fails over between them and executes each write exactly
+//! once, without knowing how they replicate.
 //!
 //! ```no_run
 //! use quorate_client::Client;

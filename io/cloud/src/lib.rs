@@ -1,5 +1,5 @@
-//! The HTTP client and AWS's credentials, for discovery and for backup. The crate does not know which
-//! services they call.
+//! The HTTP client and AWS's credentials for discovery and backup, which do not know the services that
+//! they call.
 #![forbid(unsafe_code)]
 
 pub mod aws;

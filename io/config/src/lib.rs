@@ -1,4 +1,5 @@
-//! Reads the two configuration files of an OrientDB installation without requiring changes to them.
+//! Reads the two configuration files of an OrientDB installation unchanged, and knows no command-line
+//! flag.
 //!
 //! ```text
 //! hazelcast.xml ──Hazelcast::load───────┐
@@ -28,6 +29,7 @@
 //! assert_eq!(settings.password.unwrap().expose(), "s3cret");
 //! # Ok::<(), quorate_config::ConfigError>(())
 //! ```
+#![forbid(unsafe_code)]
 
 mod database;
 mod error;

@@ -1,4 +1,4 @@
-//! The files of shard copies: their layout on disk, snapshot transfer, replacement and archiving.
+//! Creates, transfers and archives the files of shard copies, without deciding when.
 //!
 //! ```text
 //! <data>/shards/<log>/<generation>/copy.sqlite   a copy; the log store records the live one
@@ -16,6 +16,7 @@
 //! A copy's path is durable before anything refers to it. The file is synced, then its directory,
 //! then the directory is renamed to its generation and the parent is synced. Only then does the
 //! caller write the log record, and the old copy is archived only once that record is durable.
+#![forbid(unsafe_code)]
 
 mod archive_eviction;
 mod backup;

@@ -1,8 +1,10 @@
-//! Finds the addresses of other nodes in member lists, DNS, EC2 and Kubernetes.
+//! Finds the addresses of other nodes in member lists, DNS, EC2 and Kubernetes, without knowing which
+//! are members.
 //!
 //! Every source implements `Provider` and is polled for as long as the node runs. The addresses are
 //! only hints: the handshake authenticates peers, and membership changes only through Raft. The
 //! core decides what a failing source means for bootstrapping.
+#![forbid(unsafe_code)]
 
 mod dns;
 mod ec2;

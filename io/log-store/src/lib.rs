@@ -1,5 +1,5 @@
-//! The log store: a node's data directory and a single write-ahead log that holds all of its Raft
-//! logs.
+//! Stores all Raft logs of a node in one write-ahead log in its data directory, without knowing what
+//! the entries mean.
 //!
 //! [`open`] locks a directory, recovers its contents and starts the writer thread.
 //! [`Store::submit`] queues a batch of [`StorageOp`]s, and a [`Completion`] reports, in order, when
@@ -133,6 +133,7 @@
 //! of a shard. At open it loads the whole configuration log and, for each shard's log, the
 //! terms, memberships and newest entries. [`Reader`] reads other entries on demand and verifies
 //! each one's checksum.
+#![forbid(unsafe_code)]
 
 mod blocking;
 mod checkpoint;

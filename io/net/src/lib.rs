@@ -1,4 +1,5 @@
-//! Networking between nodes: authenticated, encrypted TCP links and multicast announcements.
+//! Carries packets between nodes on encrypted TCP links and by multicast, without deciding whom to
+//! dial.
 //!
 //! [`Transport`] is the runtime's entry point. A link starts with a [`handshake`], in which both
 //! sides prove that they know the cluster's credentials, and then carries encrypted packets
@@ -6,6 +7,7 @@
 //!
 //! Every length received from the network is checked against a limit before it is used, and the
 //! resources that an unauthenticated peer can consume are bounded. See [`NetLimits`].
+#![forbid(unsafe_code)]
 
 mod advertised;
 mod bind;

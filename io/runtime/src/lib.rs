@@ -1,4 +1,4 @@
-//! Drives a [`quorate_node::Node`] with real sockets, disks and time.
+//! Drives a [`quorate_node::Node`] with real sockets, disks and time, and knows no client protocol.
 //!
 //! The runtime follows the core's contract: deliver one input, execute all outputs, then deliver
 //! the next input. It makes no cluster decisions itself. No thread calls the file system while it
@@ -17,6 +17,7 @@
 //! Runtime::run: packets, timers, ─────┘  (locked)  ├── Reply ──> Handle
 //!   commands, transfers, discovery                 └── Event ──> subscribers and the log
 //! ```
+#![forbid(unsafe_code)]
 
 mod activity;
 mod clock;

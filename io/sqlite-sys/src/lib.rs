@@ -1,4 +1,5 @@
-//! Links SQLite, compiled with the options and patches that replication requires (`build.rs`, `patches/`).
+//! Compiles and links SQLite with Quorate's options and patches (`build.rs`, `patches/`), without
+//! knowing its callers.
 //!
 //! `libsqlite3-sys` accepts options only through an environment variable, which a package cannot
 //! set for `cargo install --git`. This crate therefore compiles the same source file itself. Its

@@ -1,4 +1,5 @@
-//! The SQL engine: one copy of one shard, stored in SQLite.
+//! Executes SQL on one copy in SQLite and captures and applies its effects, without knowing whether or
+//! where they are committed.
 //!
 //! [`SqliteEngine`] is a copy's writer, and [`SqliteReader`] reads concurrently with it. [`Syncer`]
 //! makes the copy durable, [`snapshot_to`] duplicates it, and [`PinnedFile`] reads its raw file.
@@ -63,6 +64,7 @@
 //! including its page cache, so a limit below a few MiB rejects ordinary work. Result rows have a
 //! separate limit. Values, SQL text and rows are limited in length, and the error says which limit
 //! was exceeded.
+#![deny(unsafe_code)]
 
 mod auto_vacuum;
 mod brief;

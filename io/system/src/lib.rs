@@ -1,5 +1,5 @@
-//! What the process gets from its machine: memory, cores, open files and the speed of its disk. The crate
-//! knows nothing of nodes or databases.
+//! Measures and limits the process's memory, cores, open files and disk, without knowing nodes or
+//! databases.
 #![deny(unsafe_code)]
 
 pub mod allocator;

@@ -1,6 +1,8 @@
-//! Decodes the text files that people write: tokens, passwords, keys, certificates and settings.
+//! Decodes the text files that people write, such as tokens, keys and settings, without knowing what
+//! they mean.
 //!
 //! A file is UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell's `>` writes it.
+#![forbid(unsafe_code)]
 
 mod invisible;
 #[cfg(test)]

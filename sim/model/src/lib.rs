@@ -1,4 +1,5 @@
-//! Exhaustive model checking of the production [`quorate_raft`] code with `stateright`.
+//! Checks every state of small [`quorate_raft`] clusters with `stateright`, and knows nothing above
+//! Raft.
 //!
 //! The simulator samples a few paths through large clusters; this crate explores every path through
 //! small ones. A [`World`] bounds how often each kind of event may occur. Within those bounds
