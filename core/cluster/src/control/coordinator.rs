@@ -372,6 +372,9 @@ impl CoordinatorState {
         // An absence that it noted then may have ended since.
         if established && self.leader_since.is_none_or(|(since, _)| since != term) {
             requests.abort_waiters(cx);
+            // The attempt at the election came too early for this node's own requests.
+            // Test: `command_given_during_an_election_does_not_wait_for_the_next_poll`.
+            requests.retry(cx.now);
             self.leader_since = Some((term, cx.now));
             self.next = cx.now;
             self.proposed.clear();

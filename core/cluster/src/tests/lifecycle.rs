@@ -265,7 +265,7 @@ fn refused_namesake_does_not_replace_a_server_that_reboots() {
 }
 
 #[test]
-fn late_packets_of_a_server_do_not_make_its_successor_a_namesake() {
+fn late_packets_of_a_server_do_not_make_its_replacement_a_namesake() {
     let mut world = cluster(3, &Defaults::default());
     world.delays.insert((2, 0), SECOND);
     world.run(SECOND * 2);
@@ -494,4 +494,20 @@ fn late_joiner_detects_an_old_directory_of_a_removed_server() {
     world.partition(&[0, 1], &[2]);
     world.start(2);
     assert!(matches!(world.await_stop(SECOND * 3, 2), StopReason::StaleDisk(_)));
+}
+
+#[test]
+fn command_given_during_an_election_does_not_wait_for_the_next_poll() {
+    let mut world = machines(1, &Defaults::default());
+    world.start(0);
+    let is_member = |world: &World| world.node(0).state() == State::Member;
+    world.wait(SECOND * 10, |world| {
+        is_member(world) && world.node(0).view().cluster_config.is_some()
+    });
+    assert!(!world.node(0).view().is_coordinator());
+    let (server, change) = ("n0".to_owned(), OperatorChange::Registration(Registration::Dynamic));
+    let id = world.command(0, Command::ChangeServer { server, change });
+    world.wait(SECOND, |world| world.node(0).view().is_coordinator());
+    world.run(world[0].config.timings.retry / 10);
+    assert!(succeeded(&world, 0, id));
 }
