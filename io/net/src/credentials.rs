@@ -70,6 +70,20 @@ impl Credentials {
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
             .hash_password_into(input.as_slice(), &salt, key.as_mut_slice())
             .unwrap_or_else(|e| unreachable!("constant lengths are valid for Argon2: {e}"));
+        Self::new(key, settings)
+    }
+
+    /// A key that no other node has. Nobody can guess it, so it needs no stretching.
+    ///
+    /// # Errors
+    /// The operating system supplies no random bytes.
+    pub fn random() -> Result<Self, getrandom::Error> {
+        let mut key = Zeroizing::new([0; 32]);
+        getrandom::fill(key.as_mut_slice())?;
+        Ok(Self::new(key, Zeroizing::new(settings_hash(None))))
+    }
+
+    fn new(key: Zeroizing<[u8; 32]>, settings: Zeroizing<[u8; 32]>) -> Self {
         let mut process_id = [0; 16];
         // If the RNG fails, the id stays zero, and a duplicate of this node would be mistaken for
         // this process. Nothing else depends on it.

@@ -68,7 +68,7 @@ pub(super) fn prepare(args: &Settings) -> Result<StartupConfig, Error> {
     let mut warnings = check_plaintext(args)?;
     let password = args.password.clone().or(settings.password.clone());
     let passwords = Passwords::find(args.password_file.as_deref(), password)?;
-    let mut net = net(args, &settings, &passwords);
+    let mut net = net(args, &settings, &passwords)?;
     let loopback_default = loopback::applies(args);
     if loopback_default && let Some(file) = &passwords.generated_in {
         loopback::check_discovery(&settings, file)?;
@@ -293,7 +293,11 @@ fn check_plaintext(args: &Settings) -> Result<Vec<String>, Error> {
     Ok(warnings)
 }
 
-fn net(args: &Settings, settings: &FileSettings, passwords: &Passwords) -> NetConfig {
+fn net(
+    args: &Settings,
+    settings: &FileSettings,
+    passwords: &Passwords,
+) -> Result<NetConfig, Error> {
     let encryption = settings.encryption.as_ref().map(|e| net::EncryptionSettings {
         passphrase: e.password.expose().to_owned(),
         salt: e.salt.clone(),
@@ -308,7 +312,10 @@ fn net(args: &Settings, settings: &FileSettings, passwords: &Passwords) -> NetCo
     }
     let derive =
         |it: &Secret| Credentials::derive(&settings.group, it.expose(), encryption.as_ref());
-    let mut credentials = derive(&passwords.own);
+    let mut credentials = match args.standalone {
+        true => Credentials::random().map_err(Error::refused)?,
+        false => derive(&passwords.own),
+    };
     if let Some(second) = &passwords.second {
         info!("the password file has a second password, which is accepted until it is removed");
         credentials = credentials.also_accepting(derive(second));
@@ -337,7 +344,7 @@ fn net(args: &Settings, settings: &FileSettings, passwords: &Passwords) -> NetCo
         ..MulticastConfig::default()
     });
     net.limits.connect_timeout = settings.connect_timeout;
-    net
+    Ok(net)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ impl Settings {
 /// Completes the settings of a standalone node. Returns its data directory if that is temporary.
 pub(super) fn isolate(settings: &mut Settings) -> Result<Option<TempDir>, Error> {
     refuse_cluster_settings(settings)?;
-    // No other node can know this password.
+    // Keeps the node from reading or creating the user's password file. Its links get a random key.
     settings.password = Some(Secret::new(random_hex().map_err(Error::refused)?));
     (settings.bind, settings.port) = (Some(Ipv4Addr::LOCALHOST.into()), Some(0));
     settings.http.get_or_insert(Listen::Port(0));
