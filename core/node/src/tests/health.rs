@@ -499,7 +499,7 @@ fn shard_moves_to_the_only_server_that_reaches_a_healthy_majority() {
 }
 
 #[test]
-fn owner_that_needs_an_impaired_peer_does_not_wait_for_an_unreachable_successor() {
+fn owner_that_needs_an_impaired_peer_does_not_wait_for_an_unreachable_transferee() {
     let (mut world, log, others) = with_preferred_owner();
     let leader = coordinator(&world, 0);
     let slow = *others.iter().rfind(|at| **at != leader).unwrap();
