@@ -157,7 +157,8 @@ impl ManifestArchiver {
         {
             return Some((Operation::PutOrigin, BackupOp::PutOrigin(manifest, former, name.time)));
         }
-        // Storing it again reads it, and replaces it if the store has damaged it.
+        // A repeated upload reads the stored manifest, and replaces a manifest that the store has
+        // damaged.
         let BackupSettings { interval, audit_interval, reread_interval, .. } = self.settings;
         let is_stored = stored.contains(&name);
         let pause = if is_stored { reread_interval.max(audit_interval) } else { interval };

@@ -1,9 +1,9 @@
 //! The interface to a program that keeps replicated logs on the servers of a cluster.
 //!
-//! The host shares the cluster's links, its storage queue and its timer. The cluster never hands it
-//! control: it emits a [`Notice`](crate::Notice) as an output, and the host answers with a
-//! [`HostInput`] after the call has returned. So the cluster's state never changes underneath one
-//! of its own functions. What it needs to know at once, it reads through [`Replicas`], which has no
+//! The host shares the cluster's links, storage queue and timer. The cluster never hands control to
+//! the host. The cluster emits a [`Notice`](crate::Notice) as an output, and the host answers with
+//! a [`HostInput`] after the call has returned. So the cluster's state never changes underneath one
+//! of its own functions. For facts that cannot wait, the cluster reads [`Replicas`], which has no
 //! access to the cluster.
 
 use rand_chacha::ChaCha8Rng;

@@ -104,8 +104,8 @@ impl SqlError {
         Self { message: message.to_owned(), ..Self::conflict(0, "") }
     }
 
-    /// Whether another transaction has changed what this one has seen. It may succeed if it is run
-    /// again from its beginning.
+    /// Whether another transaction has changed what the failed transaction has seen. A repetition
+    /// from the beginning may succeed.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         self.code == Self::SQLITE_BUSY_SNAPSHOT

@@ -1,8 +1,8 @@
 //! The spare copy of a member's identity, in a file beside the log.
 //!
-//! With it, a node can start whatever happened to its segments, and find out from its peers whether
-//! it may rejoin. It is written before the batch that changes the identity completes, so no peer
-//! knows a later incarnation. It is read only if records were lost.
+//! With this file, a node can start whatever happened to the segments, and ask its peers whether it
+//! may rejoin. The file is written before the batch that changes the identity completes, so no peer
+//! knows a later incarnation. The file is read only if records were lost.
 
 use std::path::Path;
 

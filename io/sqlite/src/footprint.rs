@@ -46,8 +46,8 @@ impl SqliteEngine {
         take_spilled_pages(&self.applier.conn);
     }
 
-    /// Measures the open transaction if `limits` require that, or if it has outgrown the cache.
-    /// Rolls it back and fails it if the disk has no room for its pages.
+    /// Measures the open transaction if `limits` require that, or if the transaction has outgrown
+    /// the cache. A transaction for whose pages the disk has no room is rolled back, and fails.
     pub(super) fn with_footprint(
         &mut self,
         executed: ExecuteResult,

@@ -11,10 +11,11 @@
 //! > would be two of its three voters and elect a leader of an empty log, next to the log of
 //! > `{A, D, E}`. The shard would have two histories.
 //!
-//! A node therefore keeps the log of a shard for as long as the shard exists, even after deleting its
-//! copy. It writes the first entry only if it has no such log and is in
-//! [`ShardBootstrap::pending_voters`]. It leaves that set once the leader has seen it hold the log, or
-//! has excluded it. Losing its placement is not enough, because its vote may be needed to exclude it.
+//! A node therefore keeps the log of a shard for as long as the shard exists, even after deleting
+//! the copy. A node writes the first entry only if it has no such log and is in
+//! [`ShardBootstrap::pending_voters`]. The leader takes a node out of that set after seeing the
+//! node hold the log, or after excluding the node. Losing the placement is not enough, because the
+//! exclusion may need the node's vote.
 //!
 //! # Starting again
 //!

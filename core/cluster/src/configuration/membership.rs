@@ -163,10 +163,10 @@ pub(crate) fn announce_first(
     if next == current || next.voters == current.voters && next.voters.len() % 2 == 1 {
         return Some(change);
     }
-    // Wait until the healthy voters of the current announcement have stored it, which proves that
-    // they were up after it was planned. A different announcement waits too. A leader that commits
-    // alone could otherwise append them faster than its learners store them, so that the set of
-    // those that have caught up would never stop changing. Test:
+    // Wait until the healthy voters have stored the current announcement, which proves that they
+    // were up after the change was planned. A different announcement waits too. A leader that
+    // commits alone could otherwise append announcements faster than the learners store them, and
+    // the set of learners that have caught up would never stop changing. Test:
     // `announcement_is_replaced_only_once_its_healthy_voters_have_stored_it`.
     let mut awaited = membership.announced.iter().flat_map(|announced| &announced.voters);
     if awaited.any(|id| health.is_healthy(*id) && !has_stored(*id)) {

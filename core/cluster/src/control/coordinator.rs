@@ -185,8 +185,8 @@ impl CoordinatorState {
         // A server is silent only if no voter has heard from it, so that one broken link causes
         // no removal. Test: `server_cut_off_only_from_the_coordinator_is_not_removed`.
         //
-        // Voters send those reports to the coordinator, so a new one may lack them. It therefore
-        // counts the silence from its election at the earliest.
+        // Voters send those reports to the coordinator, so a new coordinator may lack some. The
+        // silence therefore counts from the coordinator's election at the earliest.
         let voters = raft.membership().voters();
         let last_heard = |node| detector.last_heard_by(node, &voters);
         if now.since(last_heard(node).unwrap_or(Time::ZERO).max(elected_at)) <= limit {

@@ -208,9 +208,9 @@ impl Health {
                 peers.push(PeerDelays { node, round_trip, own, return_trip, was_replaced });
             }
         }
-        // A coordinator behind a narrow link can neither commit its own verdict nor hand over, and
-        // its heartbeats still arrive long after it has sent them. It gets no extra time, so that
-        // an election replaces it. Test: `coordinator_with_a_growing_backlog_is_replaced`.
+        // A coordinator behind a narrow link can neither commit the verdict on itself nor hand
+        // over, and its delayed heartbeats keep arriving. Such a coordinator gets no extra time, so
+        // that an election replaces it. Test: `coordinator_with_a_growing_backlog_is_replaced`.
         let coordinator = cx.raft.and_then(Raft::leader);
         let owes_verdict = |node: NodeId| {
             coordinator == Some(node)
@@ -262,8 +262,8 @@ impl Health {
     /// Stores the report of `peer`, and updates its score.
     pub(crate) fn on_report(&mut self, cx: &View, peer: NodeId, report: HealthReport) {
         if cx.is_server(peer) {
-            // Also score the servers that have lost a shard to the peer. Its next report no longer
-            // names them, and they may send none of their own before it.
+            // Also score the servers that have lost a shard to the peer. The peer's next report no
+            // longer names those servers, and they may send no report of their own before then.
             let replaced = report.peers.iter().filter(|it| it.was_replaced).map(|it| it.node);
             let nodes = Vec::from_iter(replaced.filter(|node| cx.is_server(*node)).chain([peer]));
             self.reports.insert(peer, (cx.now, report));

@@ -1,8 +1,8 @@
 //! Replaces a node whose log is damaged, once the other servers can do without it.
 //!
 //! A node that has lost records of its log has forgotten votes and acknowledgements, so it abstains
-//! in every log. Its directory may still hold the last copy of some write, so it may start afresh
-//! only on evidence that it does not.
+//! in every log. The node's directory may still hold the last copy of some write, so the node
+//! starts afresh only on evidence that other servers have every write.
 //!
 //! Each leader that meets it *vouches* for its log when a quorum has answered a heartbeat that was
 //! sent afterwards, and its own copy has everything that was committed by then. The coordinator

@@ -123,10 +123,10 @@ fn is_vote_needed(cx: &LifecycleContext, standing: &Standing, log: LogId, raft: 
         return true; // Leadership transfer is still in progress.
     }
 
-    // A removed node is not expected back, so it votes until the log has committed its exclusion.
-    // It does so even if the remaining servers are unreachable or stopping, because they would
-    // lack its vote when they return. The servers on which the log is now placed count too,
-    // although they may not be members of the log yet.
+    // A removed node is not expected back, so it votes until the log has committed the exclusion.
+    // The remaining servers may be unreachable or stopping, but would lack that vote on their
+    // return. The servers on which the log is now placed count too, although they may not be
+    // members of the log yet.
     // Test: `partition_during_shutdown_is_never_reported_as_graceful_if_a_vote_is_needed`.
     if *standing != Standing::Listed {
         let is_other_server = |node: NodeId| node != me && view.is_server(node);

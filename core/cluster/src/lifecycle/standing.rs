@@ -23,8 +23,8 @@ pub(crate) enum Standing {
     /// The configuration no longer lists it. Each log keeps it as a voter until that log has
     /// committed its exclusion too.
     Removed {
-        /// Whether an operator removed it while it was running as a member. It then stops. After
-        /// any other removal it joins again, unless it is shutting down.
+        /// Whether an operator removed the node while it was running as a member. Such a node
+        /// stops. After any other removal, a node that is not shutting down joins again.
         is_expelled: bool,
         /// The logs whose leaders report that they have committed its exclusion.
         released: BTreeSet<LogId>,

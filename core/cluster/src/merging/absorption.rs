@@ -14,9 +14,9 @@
 //! about withdrawing offers that lead nowhere.
 //!
 //! The offers are in `Configuration::absorbed`, and [`MergeState`] holds only their timers. A new
-//! coordinator resumes at step 2. It does not know of its predecessor's requests, so it may
-//! withdraw an offer on which the other cluster is acting. That cluster has no databases, and its
-//! servers join whichever cluster they find, or bootstrap one.
+//! coordinator resumes at step 2 without knowing the previous coordinator's requests, and so may
+//! withdraw an offer on which the other cluster is acting. The other cluster has no databases, and
+//! its servers join whichever cluster they find, or bootstrap a new cluster.
 //! Test: `merge_completes_despite_a_crash_at_any_point`.
 
 use std::collections::BTreeMap;

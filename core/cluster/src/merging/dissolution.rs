@@ -105,9 +105,9 @@ pub(crate) fn follow_dissolution(cx: &LifecycleContext, peer: NodeId) -> Option<
             absorption_of(cx, into) != Some(Absorption::Offered) || !had_recent_quorum(cx)
         }
     };
-    // A sole voter may be the importer, restarted before it applied its own dissolution. Following
-    // the report would leave its databases behind. It soon elects itself and applies its whole log,
-    // which says whether it has to import them.
+    // A sole voter may be the importer, restarted before applying its own dissolution. Following
+    // the report would leave the importer's databases behind. A sole voter soon elects itself and
+    // applies the whole log, which says whether an import is due.
     let is_sole_voter = |raft: &Raft| raft.membership().voters() == BTreeSet::from([cx.id()]);
     let awaits_own_log = || {
         cx.raft.as_ref().is_some_and(is_sole_voter) && !is_damaged && !cx.view().is_coordinator()

@@ -85,7 +85,8 @@ impl Link {
         Some(ServerProcess { node: self.peer, incarnation: self.incarnation()?.number })
     }
 
-    /// That process, unless it is stopping on purpose. It may have crashed if it does not respond.
+    /// The peer's process, which may have crashed if it does not respond. `None` if the peer is
+    /// stopping on purpose.
     pub fn suspect(&self) -> Option<ServerProcess> {
         if self.is_leaving() { None } else { self.process() }
     }

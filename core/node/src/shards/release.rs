@@ -1,8 +1,8 @@
 //! Deletes the copies that have moved to other servers, or that leave no room for their replacement.
 //!
-//! A copy that has lost its placement may still vote, and may never receive the entry that excludes it.
-//! It therefore asks the shard's leader. Once that has excluded it and can do without its data, the node
-//! closes the replica and deletes its files.
+//! A copy that has lost its placement may still vote, and may never receive the entry that excludes
+//! it. The node therefore asks the shard's leader. Once the leader has excluded the copy and can do
+//! without its data, the node closes the replica and deletes the files.
 //!
 //! The log stays, compacted to its last position. If the shard returns, the replica must still know its
 //! term, its vote and how far it had acknowledged. Otherwise it could give a quorum to another former

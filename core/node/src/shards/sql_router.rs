@@ -787,8 +787,8 @@ impl SqlRouter {
         debug_assert!(self.waiting.len() >= self.pending.len(), "every request has a timer");
     }
 
-    /// Handles a request that has reached its deadline. It fails with an error that states its
-    /// outcome, unless it is worth waiting for.
+    /// Handles a request that has reached its deadline. Unless a longer wait can help, the request
+    /// fails with an error that states the outcome.
     fn expire(&mut self, cx: &mut Context, id: RequestId) {
         let Some(pending) = self.pending.get(&id) else { return };
         if let Some(until) = extended_read_deadline(cx, id, pending) {

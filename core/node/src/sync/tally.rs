@@ -77,8 +77,8 @@ pub(super) fn tally(ballots: &BTreeMap<NodeId, Ballot>) -> BTreeMap<NodeId, Verd
             (None, _) if groups.is_empty() => Verdict::Unconfirmed,
             (None, _) => Verdict::Outvoted,
             (Some(group), Some(winner)) if group.choice != winner.choice => Verdict::Outvoted,
-            // Descendants of one file do not confirm each other while a copy is missing. It may be the only
-            // intact one, and they would then outvote it.
+            // Descendants of one file do not confirm each other while a copy is missing. The
+            // missing copy may be the only intact copy, and the descendants would then outvote it.
             (Some(group), _) if group.lineages.len() == 1 && group.copies < voters => {
                 Verdict::Unconfirmed
             }

@@ -345,8 +345,9 @@ impl Client {
         self.out.push_back(Output::Event(Event::Refused { reason, permanent }));
     }
 
-    /// Whether all known servers reject this client. If it was never admitted, unreachable servers
-    /// count as rejecting it. So do those that it must not ask.
+    /// Whether all known servers reject this client. For a client that was never admitted,
+    /// unreachable servers count as rejecting. Servers that the client must not ask count as
+    /// rejecting too.
     fn all_refuse(&mut self) -> bool {
         let ever_admitted = self.servers.ever_admitted;
         let refuses = |address: &SocketAddr| {

@@ -81,8 +81,8 @@ impl Session {
         self.opening = false;
     }
 
-    /// Closes `session` if it is the current one. Returns whether it was, and no request had
-    /// completed in it.
+    /// Closes `session` if it is the current session. Returns true if a session was closed in which
+    /// no request had completed.
     pub fn expired(&mut self, session: SessionKey) -> bool {
         let was_open = self.open.take_if(|known| *known == session).is_some();
         was_open && self.acknowledged == 0 && self.completed.is_empty()

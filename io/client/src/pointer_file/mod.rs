@@ -162,8 +162,8 @@ impl PointerFile {
     }
 }
 
-/// Splits a URL before its options. Many drivers take it for a relative path, so they put a directory in front of
-/// it and merge its slashes.
+/// Splits a URL before its options. Many drivers take the URL for a relative path, so they prepend
+/// a directory and merge the slashes.
 fn split_url(name: &str) -> Option<(String, &str)> {
     let (directory, rest) = name.split_once("quorate:")?;
     // A URL that lacks its slashes must not become a local file either.

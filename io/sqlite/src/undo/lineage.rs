@@ -17,8 +17,8 @@ use crate::replicate::tables::TableInfo;
 pub(super) struct Lineage {
     /// The keys of the rows that existed before the transaction, and are gone.
     pub(super) deleted: Vec<Key>,
-    /// The rows that it has written and that still exist, by their encoded key. Each has its key before the
-    /// transaction, unless it is new, and its key now.
+    /// The rows that the transaction has written and that still exist, by their encoded key. Each
+    /// value is the row's key before the transaction (`None` for a new row) and its key now.
     written: BTreeMap<Vec<u8>, (Option<Key>, Key)>,
 }
 

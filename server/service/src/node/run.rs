@@ -177,8 +177,8 @@ struct Listeners<'a> {
     certificate: Option<std::sync::Arc<Tls>>,
 }
 
-/// Runs the node. If its cluster dissolves into another, or its log is damaged, moves its data aside
-/// and continues as a new node. If its cluster is recovered, restarts it in the new one.
+/// Runs the node. After a dissolution or damage to the log, moves the data aside and continues as a
+/// new node. After a recovery, restarts the node in the new cluster.
 async fn run_identities(
     mut config: StartupConfig,
     mut dir: DataDir,

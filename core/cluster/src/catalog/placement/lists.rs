@@ -108,9 +108,9 @@ pub(crate) fn rename(config: &mut Configuration, from: &str, to: &str) {
     reconcile(config);
 }
 
-/// Gives a joining server an owner slot: its previous one, its predecessor's, a former server's, or
-/// a new one. Preferred owners rotate over the slots, so reusing one leaves the shards of the other
-/// servers where they are.
+/// Gives a joining server an owner slot: the slot that it had before, that of its predecessor or of
+/// a former server, or else a new slot. Preferred owners rotate over the slots, so reusing a slot
+/// moves no shard of another server.
 fn assign_owner_slot(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
     if config.owner_slots.contains(&node) {
         return;
@@ -150,8 +150,9 @@ pub(crate) fn reconcile_database(config: &Configuration, database: Database) -> 
     with_shards_changed(&database, &mut reconciler(config)).unwrap_or(database)
 }
 
-/// A function that returns a shard in line with its placement, or `None` if it already is. It does
-/// not borrow `config`, so that the caller can change that.
+/// Returns a function that brings a shard in line with its placement, or gives `None` if nothing
+/// has to change. The function does not borrow `config`, so that the caller can change the
+/// configuration.
 fn reconciler(config: &Configuration) -> impl FnMut(&Shard) -> Option<Shard> + use<> {
     let names: ServerIndex = config.servers.iter().map(|(id, it)| (it.name.clone(), *id)).collect();
     let servers: BTreeSet<NodeId> = config.servers.keys().copied().collect();

@@ -13,7 +13,7 @@ use crate::wire::SleepMessage;
 struct Member {
     /// The shards in which it has the whole log, and sleeps too.
     covered: BTreeMap<LogId, SleepPoint>,
-    /// Those in which it was inactive. They wake when it answers.
+    /// The logs in which the peer was inactive. They wake when the peer answers.
     absent: BTreeSet<LogId>,
     /// The changes of `covered` that have not been sent.
     changes: BTreeMap<LogId, Option<SleepPoint>>,

@@ -146,8 +146,8 @@ impl ShardRegistry {
         self.names.get(&log).cloned().unwrap_or_else(unnamed)
     }
 
-    /// Borrows a shard in order to change it. Wakes it if it is idle, and has its outputs collected
-    /// at the end of the current input.
+    /// Borrows a shard in order to change it. An idle shard wakes, and the shard's outputs are
+    /// collected at the end of the current input.
     pub(crate) fn touch(&mut self, log: LogId) -> Option<&mut Shard> {
         let shard = self.all.get_mut(&log)?;
         shard.set_wall_clock(self.wall);

@@ -46,8 +46,9 @@ impl Suspicion {
 
     /// The suspects for a peer to which the request is forwarded.
     ///
-    /// A relay gets the list even if it is empty. That tells it that the sender keeps the suspects,
-    /// so it reports a lost attempt instead of repeating it with a list of its own.
+    /// A relay gets the list even if the list is empty. The relay then knows that the sender keeps
+    /// the suspects, and reports a lost attempt instead of repeating the request with a list of its
+    /// own.
     pub(super) fn forwarded(&self, is_relayed: bool) -> Option<Suspects> {
         Some(self.suspects.clone()).filter(|suspects| is_relayed || !suspects.is_empty())
     }

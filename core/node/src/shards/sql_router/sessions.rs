@@ -84,9 +84,9 @@ impl PendingSql {
 }
 
 impl SqlRouter {
-    /// Gives a write its idempotency key if it wants one. Returns whether the request can be
-    /// forwarded now. If not, it waits for its session to open or for a free sequence number, and
-    /// is dispatched again then.
+    /// Gives a write an idempotency key if the write needs that protection. Returns whether the
+    /// request can be forwarded now. Otherwise the request is dispatched again when the session has
+    /// opened and has a free sequence number.
     pub(super) fn protect(&mut self, cx: &mut SqlContext, id: RequestId) -> bool {
         let pending = self.pending.get_mut(&id).filter(|it| it.protection == Protection::Wanted);
         let Some((name, pending)) = pending.and_then(|it| Some((it.session_name()?, it))) else {

@@ -31,8 +31,8 @@ impl SqlRouter {
         for (id, requester, target) in Vec::from_iter(moves) {
             sometimes!(StuckReadRedirected);
             match requester {
-                // The peer routes its own request. It treats the named server as a hint, and tries
-                // it next although it may not be the owner.
+                // The peer routes its own request. The named server is a hint, which the peer tries
+                // next although that server may not be the owner.
                 SqlRequester::Peer { .. } => {
                     self.fail(cx, id, RequestError::NotOwner { owner: Some(target) })
                 }

@@ -148,8 +148,8 @@ impl Capture {
         self.feed.begin_transaction(self.limits.room_bytes);
     }
 
-    /// Makes a statement fail for its quota if it writes a row of more than `bytes`. The hook sees a
-    /// row before SQLite stores it, and would otherwise spool it first.
+    /// Makes a statement fail for its quota if it writes a row of more than `bytes`. The hook sees
+    /// a row before SQLite stores the row, and would otherwise spool an oversized row first.
     pub(crate) fn set_row_limit(&mut self, bytes: Option<u64>) {
         self.row_limit = bytes;
     }
