@@ -9,7 +9,7 @@ use quorate_configuration::{BackupRecipients, RecipientKeys};
 use quorate_raft::ids::LogId;
 use quorate_raft::time::WallTime;
 
-/// The content of a [`Packet::Backups`](crate::wire::Packet::Backups).
+/// The content of a `Packet::Backups`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BackupMessage {
     /// The state of the shards that the sender owns; at most [`LOGS_MAX`].

@@ -16,7 +16,7 @@ use quorate_raft::storage::{HardState, Recovered, RecoveredLog, StorageOp};
 use quorate_raft::{Entry, Snapshot};
 use quorate_sql::Position;
 
-/// The writes that follow [`StopReason::Recovered`](crate::StopReason::Recovered), to be persisted
+/// The writes that follow `StopReason::Recovered`, to be persisted
 /// atomically.
 ///
 /// `copies` gives the position of each readable live copy. It is needed only if records are lost.

@@ -440,7 +440,7 @@ pub struct ShardLimits {
     /// An empty copy uses a full sync instead of log replay if its peers have at least this many
     /// entries.
     pub full_sync_threshold: u64,
-    /// Chunk size of a full sync in bytes, at most [`quorate_transfer::ChunkLayout::CHUNK_MAX`].
+    /// Chunk size of a full sync in bytes, at most `quorate_transfer::ChunkLayout::CHUNK_MAX`.
     pub chunk_bytes: u32,
     /// Maximum number of chunks of a full sync that are requested or being written at a time; from
     /// 1 to 32, which is all that a donor serves.

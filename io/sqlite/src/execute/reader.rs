@@ -203,7 +203,7 @@ impl SqliteReader {
         if was_refused { Err(Fault::Io("a page is not cached".to_owned())) } else { result }
     }
 
-    /// [Attempts](brief) a query on the snapshot that this reader holds. Returns `None` if it has to run on
+    /// Makes a brief attempt at a query on the snapshot that this reader holds. Returns `None` if it has to run on
     /// a worker. Unlike after [`Self::query_briefly`], the reader and its snapshot then remain usable.
     ///
     /// # Errors

@@ -17,7 +17,7 @@ use quorate_system::lock;
 pub(crate) const STEPS: i32 = 2_000;
 
 /// The limits of one connection's running statement, checked by the progress handler and the
-/// [`watchdog`].
+/// `watchdog`.
 pub struct StatementWatch {
     interrupt: InterruptHandle,
     /// Held while interrupting, so that a late interrupt cannot hit the next statement.

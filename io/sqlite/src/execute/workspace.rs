@@ -146,7 +146,7 @@ impl Workspace {
         self.checked(|workspace| workspace.run(step, options))
     }
 
-    /// [Attempts](brief) a step. Returns `None` if it has to run on a worker. A transaction that
+    /// Makes a brief attempt at a step. Returns `None` if it has to run on a worker. A transaction that
     /// was open is then as before, but the workspace [may have failed](Self::has_failed) or been
     /// closed while it began another.
     ///

@@ -23,7 +23,7 @@ pub(super) fn install() {
     INSTALLED.get_or_init(system::install);
 }
 
-/// Whether [`only_cached`] works on the file system that holds `file`. Network and FUSE file
+/// Whether `only_cached` works on the file system that holds `file`. Network and FUSE file
 /// systems, on which any call can block, do not support it.
 pub fn is_supported(file: &File) -> bool {
     super::checksum_vfs::name().is_ok() && INSTALLED.get() == Some(&true) && system::supports(file)

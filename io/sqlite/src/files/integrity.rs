@@ -67,7 +67,7 @@ fn is_failed_read(report: &str) -> bool {
     report.starts_with("*** in database main ***") && TEXTS.iter().any(|text| report.contains(text))
 }
 
-/// Runs [`check_integrity`] on a live copy. Calls `should_continue` as it progresses, and fails if
+/// Runs `check_integrity` on a live copy. Calls `should_continue` as it progresses, and fails if
 /// that returns false.
 pub fn check_copy_pages(
     path: &Path,

@@ -67,7 +67,7 @@ pub(crate) fn rewrite(conn: &Connection, path: &Path) -> Result<(), Fault> {
     written.map_err(to_fault)
 }
 
-/// Checks that recovery will find every frame that the database file depends on; see [`WalMark`].
+/// Checks that recovery will find every frame that the database file depends on; see `WalMark`.
 /// Call before a copy that has no writer is opened. Changes nothing, so the fault persists.
 ///
 /// # Errors

@@ -31,7 +31,7 @@ pub fn share(path: &Path, group: u32, mode: u32) -> Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// A copy that has a permit, in its node. Times are on the [machine's clock](system::now).
+/// A copy that has a permit, in its node. Times are on the machine's clock.
 pub struct Offer {
     path: PathBuf,
     first: LocalPermit,

@@ -4,7 +4,7 @@
 //! the same rows. It may have more of both. The description grows with the schema, not with the rows.
 //!
 //! Content alone cannot tell an update in the other copy from one in this copy, nor an insert there
-//! from a delete here. A copy that was loaded from a file therefore records its [`Origin`], which
+//! from a delete here. A copy that was loaded from a file therefore records its `Origin`, which
 //! takes precedence.
 
 use std::path::Path;

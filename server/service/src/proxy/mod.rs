@@ -10,7 +10,7 @@
 //! read-your-writes and monotonic reads across servers.
 //!
 //! A node's limits on connections, headers, bodies, streams and subscribers apply. At most
-//! [`pool::CLIENTS_MAX`] tokens are in use at once.
+//! `CLIENTS_MAX` tokens are in use at once; see [`crate::gateway::remote`].
 
 mod layout;
 mod routes;
