@@ -1,5 +1,7 @@
 //! The lifecycle's questions to the catalog. They name logs and servers, never databases.
 
+use std::collections::BTreeSet;
+
 use crate::View;
 use crate::configuration::ShardRef;
 use crate::ids::{LogId, NodeId};
@@ -21,9 +23,9 @@ impl View<'_> {
     }
 
     /// The hosted logs that have started, in the applied configuration.
-    pub(crate) fn started_logs(&self) -> impl Iterator<Item = LogId> {
+    pub(crate) fn started_logs(&self) -> BTreeSet<LogId> {
         let shards = self.cluster_config.into_iter().flat_map(|config| config.shards());
-        shards.filter(|it| !it.awaits_start()).map(|shard| shard.shard.log)
+        shards.filter(|it| !it.awaits_start()).map(|shard| shard.shard.log).collect()
     }
 
     fn latest_shard(&self, log: LogId) -> Option<ShardRef<'_>> {

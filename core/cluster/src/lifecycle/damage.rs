@@ -69,7 +69,7 @@ impl Evidence {
         // replacement.
         // Test: `damaged_node_rejoins_although_a_new_shard_is_placed_only_on_it`.
         let is_known = coordinates && cx.cluster_config.is_some();
-        let required = is_known.then(|| cx.started_logs().collect());
+        let required = is_known.then(|| cx.started_logs());
         self.voucher = Voucher { held, required };
     }
 }
