@@ -73,7 +73,7 @@ impl Credentials {
         Self::new(key, settings)
     }
 
-    /// A key that no other node has. Nobody can guess it, so it needs no stretching.
+    /// Generates a random key, which no other node has. Unlike a password, it needs no key stretching.
     ///
     /// # Errors
     /// The operating system supplies no random bytes.

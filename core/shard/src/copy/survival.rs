@@ -1,4 +1,4 @@
-//! What a copy can contribute to the [recovery](quorate_recovery) of its shard.
+//! The contribution of a copy to the [recovery](quorate_recovery) of its shard.
 
 use super::{CopyState, LocalCopy};
 use quorate_engine::Fault;
