@@ -4,6 +4,7 @@
 //! `context`, and returns whatever another component must act on. The `impl Cluster` blocks connect
 //! the components, and hold the logic that spans several of them, such as the link handshake.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,13 +12,13 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 use crate::advance::Turn;
-use crate::configuration::HostRules;
+use crate::configuration::{Configuration, HostRules};
 use crate::context::LocalNode;
 use crate::control::coordinator::CoordinatorState;
 use crate::control::requests::Requests;
 use crate::health::Health;
 use crate::history::LOST_WRITES_GAP;
-use crate::ids::{Index, LinkId, LogId, NodeId, PersistId};
+use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, PersistId};
 use crate::lifecycle::Lifecycle;
 use crate::peers::dialer::Dialer;
 use crate::peers::duplicate_id::DuplicateLinks;
@@ -126,11 +127,15 @@ impl Cluster {
         self.node.schedule.due
     }
 
-    pub(crate) fn id(&self) -> NodeId {
+    /// The id by which the cluster knows this node.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
         self.node.identity.node
     }
 
-    pub(crate) fn state(&self) -> State {
+    /// The node's current state in the lifecycle.
+    #[must_use]
+    pub fn state(&self) -> State {
         self.node.state()
     }
 
@@ -140,6 +145,18 @@ impl Cluster {
     #[must_use]
     pub fn view(&self) -> View<'_> {
         self.node.view()
+    }
+
+    /// The applied cluster configuration.
+    #[must_use]
+    pub fn configuration(&self) -> Option<&Arc<Configuration>> {
+        self.view().cluster_config
+    }
+
+    /// The cluster id, once it is durable.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.view().identity.known_cluster()
     }
 
     /// Whether the node has stopped, and so ignores all inputs.

@@ -59,12 +59,16 @@ mod api;
 mod barrier;
 mod commands;
 mod context;
+#[cfg(test)]
+mod fixture;
 mod host;
 pub mod layout;
 pub mod load;
 mod local_peers;
 mod machine;
 mod packet_kind;
+#[doc(hidden)]
+pub mod probe;
 mod routing;
 mod shards;
 mod space_manager;
@@ -72,8 +76,6 @@ pub mod stats;
 mod status;
 mod survivors;
 mod sync;
-#[cfg(test)]
-mod tests;
 pub mod wire;
 pub mod wording;
 

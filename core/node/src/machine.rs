@@ -83,7 +83,7 @@ impl Node {
     /// The id by which the cluster knows this node.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.cluster.view().id()
+        self.cluster.id()
     }
 
     /// This run of the node.
@@ -95,7 +95,7 @@ impl Node {
     /// The node's current state in the cluster lifecycle.
     #[must_use]
     pub fn state(&self) -> State {
-        self.cluster.view().state
+        self.cluster.state()
     }
 
     /// The local Raft instance of the configuration log, once the node has a cluster.
@@ -127,13 +127,13 @@ impl Node {
     /// The applied cluster configuration.
     #[must_use]
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
-        self.cluster.view().cluster_config
+        self.cluster.configuration()
     }
 
     /// The cluster id, once it is durable.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.cluster.view().identity.known_cluster()
+        self.cluster.cluster_id()
     }
 
     /// The newest committed configuration that this node knows: the applied one, or a newer one

@@ -91,7 +91,7 @@ impl DroppedLogs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixture::Fixture;
+    use crate::fixture::Fixture;
 
     #[test]
     fn files_are_archived_after_the_drop_is_durable_and_before_the_log_is_deleted() {

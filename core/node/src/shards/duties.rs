@@ -262,7 +262,7 @@ fn pause_writes_for_copy(cx: &mut Context, log: LogId) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixture::Fixture;
+    use crate::fixture::Fixture;
 
     #[test]
     fn a_request_is_not_repeated_within_the_retry_interval() {

@@ -205,9 +205,9 @@ fn reply(task: OwnerTask, outcome: OwnerOutcome) -> CommandReply {
 mod tests {
     use super::*;
     use crate::Output;
+    use crate::fixture::Fixture;
     use crate::ids::{ClusterId, DatabaseId};
     use crate::shard::Upload;
-    use crate::tests::fixture::Fixture;
 
     #[test]
     fn a_closed_link_leaves_a_restore_in_doubt_and_a_comparison_to_be_retried() {

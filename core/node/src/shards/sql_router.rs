@@ -1250,8 +1250,8 @@ fn lasting_refusal(cx: &SqlContext, log: LogId) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixture::Fixture;
     use crate::ids::DatabaseId;
-    use crate::tests::fixture::Fixture;
 
     #[test]
     fn a_forwarded_write_without_a_session_has_an_unknown_outcome_when_its_link_closes() {

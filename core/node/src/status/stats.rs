@@ -202,7 +202,7 @@ impl Inspector<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixture::Fixture;
+    use crate::fixture::Fixture;
 
     #[test]
     fn concurrent_requests_share_one_traffic_count() {

@@ -246,7 +246,7 @@ pub(super) fn refuse_copy(cx: &mut Context, log: LogId, to: (NodeId, u64), reaso
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixture::Fixture;
+    use crate::fixture::Fixture;
 
     #[test]
     fn peers_share_the_export_of_an_upload_and_exports_are_bounded() {

@@ -786,7 +786,7 @@ fn may_need_snapshot(cx: &Context, log: LogId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixture::Fixture;
+    use crate::fixture::Fixture;
 
     #[test]
     fn a_resync_request_without_a_donor_expires() {

@@ -92,6 +92,11 @@ pub(crate) struct Restores {
 }
 
 impl Restores {
+    /// The stage of the restore that this node leads for the shard with this log.
+    pub(crate) fn stage(&self, log: LogId) -> Option<StageId> {
+        self.running.get(&log).map(|running| running.stage)
+    }
+
     pub(crate) fn next(&self) -> Option<Time> {
         let next_check = (!self.running.is_empty()).then_some(self.next_check);
         let machines =
@@ -547,23 +552,9 @@ pub(crate) fn install_staged(cx: &mut Context, log: LogId, install: RestoreInsta
 }
 
 #[cfg(test)]
-impl crate::Node {
-    /// `Some` while this node leads a restore of the shard, with the entry's position once it is
-    /// proposed.
-    pub(crate) fn restore_progress(&self, log: LogId) -> Option<Option<crate::sql::Position>> {
-        let running = self.host.restores.running.get(&log)?;
-        let local = self.shard(log)?;
-        Some(match local.restore_state(running.stage) {
-            Some(RestoreState::Proposed(at)) => Some(*at),
-            _ => None,
-        })
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixture::Fixture;
+    use crate::fixture::Fixture;
 
     #[test]
     fn a_restore_of_a_shard_that_is_not_led_here_is_refused() {

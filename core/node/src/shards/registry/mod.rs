@@ -53,8 +53,7 @@ pub(crate) struct ShardRegistry {
     disks: Arc<Disks>,
     /// The time of the current input.
     now: Time,
-    #[cfg(test)]
-    touches: usize,
+    touches: u64,
 }
 
 impl ShardRegistry {
@@ -159,16 +158,12 @@ impl ShardRegistry {
             self.awake.insert(log);
         }
         self.touched.insert(log);
-        #[cfg(test)]
-        {
-            self.touches += 1;
-        }
+        self.touches += 1;
         Some(shard)
     }
 
     /// The number of calls of [`ShardRegistry::touch`].
-    #[cfg(test)]
-    pub(crate) fn touches(&self) -> usize {
+    pub(crate) fn touches(&self) -> u64 {
         self.touches
     }
 
