@@ -59,7 +59,7 @@ JOBS = min(os.cpu_count() or 1, 8)
 LIMITS = "ulimit -t 60; ulimit -v 4194304; ulimit -c 0"
 MODEL_STATES = 6_000_000
 
-# The packages whose unit tests a mutant can name, besides those in sim/tests/worlds.rs.
+# The packages whose unit tests and scenarios a mutant can name, besides sim/tests/worlds.rs.
 TESTED = [f"quorate-{path.parent.name}" for path in ROOT.glob("core/*/Cargo.toml")]
 TESTED += ["quorate-sim"]
 
@@ -223,6 +223,7 @@ def write_sources(directory, mutant):
         if not path.exists() or path.read_bytes() != content:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
+            shutil.copymode(ROOT / file, path)
 
 
 def cargo(directory, mutant, command):
@@ -301,8 +302,8 @@ def verify_tests(directory, mutants):
     """Returns whether the test of each mutant passes without it and fails with it."""
     if names := [name for name, it in mutants.items() if not (it.test and changed_bodies(it))]:
         sys.exit(f"{names[0]}: must name a test, and change only the bodies of functions")
-    command = ["test", "--no-run", "--lib", "--test=worlds", "--config=profile.dev.opt-level=0"]
-    command += ["--message-format=json-render-diagnostics"]
+    command = ["test", "--no-run", "--lib", "--test=scenarios", "--test=worlds"]
+    command += ["--config=profile.dev.opt-level=0", "--message-format=json-render-diagnostics"]
     command += [f"--package={name}" for name in TESTED]
     built = cargo(directory, combine(mutants), command)
     if built.returncode != 0:

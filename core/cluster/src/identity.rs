@@ -43,7 +43,8 @@ impl LocalIdentity {
     }
 
     /// This run of the process.
-    pub(crate) fn incarnation(&self) -> Incarnation {
+    #[must_use]
+    pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 

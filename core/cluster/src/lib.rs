@@ -71,8 +71,6 @@ mod replicas;
 mod reported;
 mod schedule;
 mod status;
-#[cfg(test)]
-mod tests;
 pub mod wire;
 
 pub use quorate_raft as raft;

@@ -165,7 +165,8 @@ impl Cluster {
 
     /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
     /// election could explain its absence.
-    pub(crate) fn no_quorum(&self) -> Option<NoQuorum> {
+    #[must_use]
+    pub fn no_quorum(&self) -> Option<NoQuorum> {
         let cx = &self.node.view();
         let raft = cx.raft?;
         let limit = self.node.options.timings.election_max * 2;

@@ -201,8 +201,8 @@ impl<'de> Deserialize<'de> for DatabaseMap {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::configuration::tests::{after, cluster};
     use crate::configuration::{ConfigCommand, Configuration};
+    use crate::fixture::commands::{after, cluster, create_database};
     use crate::ids::DatabaseId;
 
     /// Creates the database with this number, or drops it if it exists.
@@ -210,7 +210,7 @@ mod tests {
         let name = format!("Db{number}");
         match config.databases.contains_key(&name) {
             true => after(config, &ConfigCommand::DropDatabase { name }),
-            false => after(config, &ConfigCommand::create_database(name, DatabaseId(number))),
+            false => after(config, &create_database(name, DatabaseId(number))),
         }
     }
 

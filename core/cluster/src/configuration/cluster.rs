@@ -184,19 +184,20 @@ impl Configuration {
     /// The maximum number of servers. The full mesh and the quorums are designed for this size.
     pub const SERVERS_MAX: usize = 64;
     /// The maximum number of databases.
-    pub(crate) const DATABASES_MAX: usize = 10_000;
+    pub const DATABASES_MAX: usize = 10_000;
     /// The maximum number of shards per database.
-    pub(crate) const SHARDS_MAX: usize = 256;
+    pub const SHARDS_MAX: usize = 256;
     /// The maximum number of shards in the cluster. Each is a Raft log on every server that holds
     /// it.
     pub const LOGS_MAX: usize = 16_384;
     /// The maximum encoded size, in bytes, to which commands may grow the configuration. It is sent
     /// as a Raft snapshot in a single packet ([`crate::wire::PACKET_BYTES_MAX`]). The margin covers
     /// the rest of the packet and the small growth from commands that are not checked.
-    pub(crate) const BYTES_MAX: usize = 6 * 1024 * 1024;
+    pub const BYTES_MAX: usize = 6 * 1024 * 1024;
 
     /// The encoded size on the wire and on disk, in bytes.
-    pub(crate) fn encoded_bytes(&self) -> usize {
+    #[must_use]
+    pub fn encoded_bytes(&self) -> usize {
         let rest = Self { databases: DatabaseMap::default(), ..self.clone() };
         quorate_codec::encoded_len(&rest) + self.databases.encoded_growth()
     }

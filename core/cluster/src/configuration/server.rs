@@ -97,7 +97,8 @@ impl Addresses {
     }
 
     /// The addresses with the longest encoding.
-    pub(crate) fn longest() -> Self {
+    #[must_use]
+    pub fn longest() -> Self {
         let node = SocketAddr::from(([u16::MAX; 8], u16::MAX));
         let certificate_name = Some("x".repeat(Self::NAME_BYTES_MAX));
         Self { node, client: Some(node), http: Some(node), certificate_name }

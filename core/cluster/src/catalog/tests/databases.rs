@@ -72,7 +72,7 @@ fn recreated_shard_gets_a_new_log() {
 #[test]
 fn database_and_shard_names_are_case_insensitive() {
     let config = after(&cluster(&["a"]), &create(&rules(&[("notes", "+")])));
-    let again = ConfigCommand::create_database("DEMO", DatabaseId(9));
+    let again = create_database("DEMO", DatabaseId(9));
     assert_eq!(refused(&config, &again), Rejection::DatabaseExists { name: "demo".to_owned() });
     let (database, shard) = names();
     let taken = Rejection::ShardExists { database, shard };
@@ -86,7 +86,7 @@ fn database_and_shard_names_are_case_insensitive() {
 fn names_that_are_invalid_as_directories_are_rejected() {
     let config = cluster(&["a"]);
     for name in ["", "a/b", "a.b", "..", &"x".repeat(65)] {
-        let command = ConfigCommand::create_database(name, DEMO);
+        let command = create_database(name, DEMO);
         assert!(matches!(refused(&config, &command), Rejection::BadDatabaseName { .. }));
         if !name.is_empty() {
             let refused = refused(&config, &create(&rules(&[(name, "+")])));
@@ -280,7 +280,7 @@ fn copies_become_unavailable_when_their_server_goes_away() {
 #[test]
 fn unchanged_databases_are_shared_between_versions() {
     let config = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
-    let second = after(&config, &ConfigCommand::create_database("other", DatabaseId(2)));
+    let second = after(&config, &create_database("other", DatabaseId(2)));
     let (old, new) = (&config.databases["demo"], &second.databases["demo"]);
     assert!(std::sync::Arc::ptr_eq(old, new));
 }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::bounds::servers;
 use super::*;
 
 /// The source cluster, and the importer's ids before and after it joins.
@@ -44,7 +43,7 @@ fn release(attempt: ReservationOrder) -> ConfigCommand {
 }
 
 fn create_named(name: &str, id: u128) -> ConfigCommand {
-    ConfigCommand::create_database(name, DatabaseId(id))
+    create_database(name, DatabaseId(id))
 }
 
 /// A reservation of these databases by the server `name` of a third cluster.
@@ -400,39 +399,6 @@ fn last_server_slot_is_kept_for_the_importer() {
     let released = after(&last, &reserve_names((1, 1), &["shop"]));
     let released = after(&released, &ConfigCommand::DropDatabase { name: "shop".into() });
     after(&released, &join(800, "late"));
-}
-
-/// A reservation for databases with the maximum number of shards, each placed on every server.
-fn large(databases: u128) -> ImportReservation {
-    let shard = |n: usize| if n == 0 { MAIN.to_owned() } else { format!("s{n}") };
-    let names: Vec<String> = (0..Configuration::SHARDS_MAX).map(shard).collect();
-    let databases = (1..=databases).map(|number| {
-        let mut db = imported(&format!("large{number}"), (u128::MAX >> 64) - number);
-        db.rules.shards = names[1..].iter().map(|name| (name.clone(), on("+"))).collect();
-        db.logs = names.iter().cloned().zip((1..).map(LogId)).collect();
-        db
-    });
-    ImportReservation { databases: databases.collect(), ..reservation((1, 1), &[]) }
-}
-
-#[test]
-fn import_that_would_exceed_the_size_limit_is_rejected() {
-    let rejection = refused(&servers(60), &reserve(&large(12)));
-    assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
-}
-
-#[test]
-fn config_space_is_kept_for_a_reserved_import() {
-    let request = large(9);
-    let config = after(&servers(60), &reserve(&request));
-    let create = |name: &str, rules: &DatabaseRules| {
-        let (name, id, rules) = (name.to_owned(), DatabaseId(5), Box::new(rules.clone()));
-        ConfigCommand::CreateDatabase { name, id, rules }
-    };
-    let config = after(&config, &create("small", &DatabaseRules::default()));
-    let rejection = refused(&config, &create("much", &request.databases[0].rules));
-    assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
-    assert_eq!(after(&config, &importer_join("guest")).databases.len(), 10);
 }
 
 #[test]

@@ -122,7 +122,7 @@ fn removed_servers_incarnation_is_remembered_until_it_rejoins() {
 
 #[test]
 fn no_database_is_created_before_the_expected_size_is_reached() {
-    let create = ConfigCommand::create_database("demo", DatabaseId(1));
+    let create = create_database("demo", DatabaseId(1));
     let config = bootstrapped(2, Defaults { expect: 3, ..Defaults::default() });
     let reason = Rejection::ExpectNotMet { expected: 3, present: 2 };
     assert_eq!(refused(&config, &create), reason);
@@ -137,7 +137,7 @@ fn no_database_is_created_before_the_expected_size_is_reached() {
 #[test]
 fn cluster_with_databases_or_an_open_offer_cannot_dissolve() {
     let dissolve = ConfigCommand::Dissolve { into: ClusterId(9), addresses: vec![] };
-    let create = ConfigCommand::create_database("demo", DatabaseId(1));
+    let create = create_database("demo", DatabaseId(1));
     let config = bootstrapped(1, Defaults::default());
     assert_eq!(refused(&after(&config, &create), &dissolve), Rejection::HoldsDatabases);
     let offering = after(&config, &ConfigCommand::Absorb { cluster: ClusterId(8) });
@@ -229,7 +229,7 @@ fn any_command() -> impl Strategy<Value = ConfigCommand> {
             name: None,
             change: OperatorChange::Registration(Registration::Dynamic)
         }),
-        Just(ConfigCommand::create_database("demo", DatabaseId(1))),
+        Just(create_database("demo", DatabaseId(1))),
         Just(ConfigCommand::DropDatabase { name: "demo".to_owned() }),
         cluster.clone().prop_map(|cluster| ConfigCommand::Absorb { cluster }),
         cluster.clone().prop_map(|cluster| ConfigCommand::WithdrawAbsorb { cluster }),

@@ -5,19 +5,20 @@ use std::collections::VecDeque;
 use super::*;
 
 /// The latency of the network, and by default of a disk.
-pub(super) const STEP: Duration = Duration::from_millis(1);
+pub(crate) const STEP: Duration = Duration::from_millis(1);
 /// The limit on concurrent dials per machine, as with real sockets. Further dials fail immediately.
 const DIALS_MAX: usize = 512;
 
 /// A machine, whose disk survives restarts of its process.
-pub(super) struct Machine {
+pub(crate) struct Machine {
     pub node: Option<Cluster>,
     pub config: ClusterOptions,
+    pub host: &'static dyn HostRules,
     pub disk: Recovered,
     pub password: &'static str,
     pub sync_latency: Duration,
     pub events: Vec<Event>,
-    pub replies: BTreeMap<CommandId, CommandReply>,
+    pub replies: BTreeMap<CommandId, Result<ConfigVersion, CommandError>>,
     pub stopped: Option<StopReason>,
     /// Batches that are not durable yet, each with the time at which it will be.
     pub unsynced: VecDeque<(Time, Vec<StorageOp>)>,
@@ -27,7 +28,7 @@ pub(super) struct Machine {
 }
 
 #[derive(Default)]
-pub(super) struct World {
+pub(crate) struct World {
     pub now: Time,
     pub machines: Vec<Machine>,
     /// Inputs by due time and sequence number, each for one start of one machine.
@@ -49,18 +50,19 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { dial_timeout: STEP, ..Self::default() }
     }
 
     /// Adds a machine with an empty disk. Ids increase with the index, so the first machine
     /// bootstraps.
-    pub(super) fn add(&mut self, name: &str, defaults: Defaults) -> usize {
+    pub(crate) fn add(&mut self, name: &str, defaults: Defaults) -> usize {
         let number = self.machines.len();
         let options = ClusterOptions::loopback("demo", 2434 + u16::try_from(number).unwrap());
         self.machines.push(Machine {
             node: None,
             config: ClusterOptions { name: Some(name.to_owned()), defaults, ..options },
+            host: &Secret,
             disk: Recovered::fresh(NodeId((u128::try_from(number).unwrap() + 1) << 96)),
             password: "secret",
             sync_latency: STEP,
@@ -74,23 +76,23 @@ impl World {
         number
     }
 
-    pub(super) fn start(&mut self, at: usize) {
+    pub(crate) fn start(&mut self, at: usize) {
         let (now, machine) = (self.now, &mut self[at]);
         (machine.starts, machine.dialing, machine.stopped) = (machine.starts + 1, 0, None);
         let mut seed = [machine.starts; 32];
         seed[0] = u8::try_from(at).unwrap();
         let (options, disk) = (machine.config.clone(), machine.disk.clone());
-        machine.node.insert(Cluster::new(options, &Secret, disk, seed, now)).complete_turn();
+        machine.node.insert(Cluster::new(options, machine.host, disk, seed, now)).complete_turn();
         self.drain(at);
     }
 
     /// Kills the process and closes its links. All issued writes survive.
-    pub(super) fn kill(&mut self, at: usize) {
+    pub(crate) fn kill(&mut self, at: usize) {
         self.crash(at, usize::MAX);
     }
 
     /// Kills the process. Only the first `keep` of its unsynced operations survive.
-    pub(super) fn crash(&mut self, at: usize, keep: usize) {
+    pub(crate) fn crash(&mut self, at: usize, keep: usize) {
         let Machine { node, disk, unsynced, .. } = &mut self[at];
         unsynced.drain(..).flat_map(|(_, ops)| ops).take(keep).for_each(|op| disk.apply(&op));
         *node = None;
@@ -100,36 +102,36 @@ impl World {
     }
 
     /// Ends the process without closing its links. The packets that it has sent still arrive.
-    pub(super) fn power_off(&mut self, at: usize) {
+    pub(crate) fn power_off(&mut self, at: usize) {
         self[at].node = None;
     }
 
     /// Drops all packets between two machines.
-    pub(super) fn cut(&mut self, a: usize, b: usize) {
+    pub(crate) fn cut(&mut self, a: usize, b: usize) {
         self.blocked.extend([(a, b), (b, a)]);
     }
 
-    pub(super) fn reconnect(&mut self, a: usize, b: usize) {
+    pub(crate) fn reconnect(&mut self, a: usize, b: usize) {
         self.blocked.retain(|pair| *pair != (a, b) && *pair != (b, a));
     }
 
     /// Drops all packets from `from` to `to`.
-    pub(super) fn block(&mut self, from: usize, to: usize) {
+    pub(crate) fn block(&mut self, from: usize, to: usize) {
         self.blocked.insert((from, to));
     }
 
-    pub(super) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.blocked.clear();
     }
 
     /// Closes the links from `at` to `other` without notifying `other`.
-    pub(super) fn forget_link(&mut self, at: usize, other: usize) {
+    pub(crate) fn forget_link(&mut self, at: usize, other: usize) {
         while let Some(link) = self.link_between(at, other) {
             self.close(other, link);
         }
     }
 
-    pub(super) fn link_between(&self, one: usize, other: usize) -> Option<LinkId> {
+    pub(crate) fn link_between(&self, one: usize, other: usize) -> Option<LinkId> {
         self.links_of(one).into_iter().find(|(_, peer)| *peer == other).map(|(link, _)| link)
     }
 
@@ -145,7 +147,7 @@ impl World {
         }
     }
 
-    pub(super) fn command(&mut self, at: usize, command: Command) -> CommandId {
+    pub(crate) fn command(&mut self, at: usize, command: Command) -> CommandId {
         let id = CommandId(self.next_number());
         self.input(at, Input::Command { id, command });
         id
@@ -161,15 +163,15 @@ impl World {
         self.queue.insert(key, (to, self[to].starts, input));
     }
 
-    pub(super) fn node(&self, number: usize) -> &Cluster {
+    pub(crate) fn node(&self, number: usize) -> &Cluster {
         self.machines[number].node.as_ref().expect("the node is running")
     }
 
-    pub(super) fn id(&self, number: usize) -> NodeId {
+    pub(crate) fn id(&self, number: usize) -> NodeId {
         self.machines[number].disk.identity.node
     }
 
-    pub(super) fn run(&mut self, duration: Duration) {
+    pub(crate) fn run(&mut self, duration: Duration) {
         let end = self.now + duration;
         while self.queue.first_key_value().is_some_and(|((at, _), _)| *at <= end) {
             self.step();
@@ -178,7 +180,7 @@ impl World {
     }
 
     /// Runs until `condition` holds, for at most `limit`.
-    pub(super) fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
+    pub(crate) fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + limit;
         while !condition(self) {
             if self.queue.first_key_value().is_none_or(|((at, _), _)| *at > end) {
@@ -218,7 +220,7 @@ impl World {
         self.input(to, input);
     }
 
-    pub(super) fn input(&mut self, at: usize, input: Input) {
+    pub(crate) fn input(&mut self, at: usize, input: Input) {
         if let Some(node) = &mut self.machines[at].node {
             node.handle(self.now, input, &mut ());
             node.complete_turn();
@@ -317,7 +319,7 @@ impl World {
 
     /// Whether all machines in `numbers` are members with the same configuration and a leader, and
     /// the voters are exactly the masters.
-    pub(super) fn has_converged(&self, numbers: &[usize]) -> bool {
+    pub(crate) fn has_converged(&self, numbers: &[usize]) -> bool {
         let Some(first) = numbers.first() else { return true };
         let Some(config) = self.machines[*first].node.as_ref().and_then(|n| n.configuration())
         else {

@@ -20,61 +20,61 @@ impl IndexMut<usize> for World {
 
 impl World {
     /// Adds a machine and starts it.
-    pub(super) fn launch(&mut self, name: &str, defaults: Defaults) -> usize {
+    pub(crate) fn launch(&mut self, name: &str, defaults: Defaults) -> usize {
         let number = self.add(name, defaults);
         self.start(number);
         number
     }
 
-    pub(super) fn restart(&mut self, at: usize) {
+    pub(crate) fn restart(&mut self, at: usize) {
         self.kill(at);
         self.start(at);
     }
 
-    pub(super) fn start_if_down(&mut self, at: usize) {
+    pub(crate) fn start_if_down(&mut self, at: usize) {
         if self[at].node.is_none() {
             self.start(at);
         }
     }
 
     /// Begins a graceful shutdown.
-    pub(super) fn stop(&mut self, at: usize) {
+    pub(crate) fn stop(&mut self, at: usize) {
         self.command(at, Command::Stop);
     }
 
     /// Cuts every connection between the two groups.
-    pub(super) fn partition(&mut self, left: &[usize], right: &[usize]) {
+    pub(crate) fn partition(&mut self, left: &[usize], right: &[usize]) {
         left.iter().for_each(|a| right.iter().for_each(|b| self.cut(*a, *b)));
     }
 
     /// Runs until `condition` holds. Panics if that takes longer than `limit`.
     #[track_caller]
-    pub(super) fn wait(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) {
+    pub(crate) fn wait(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) {
         assert!(self.until(limit, condition), "{self:?}");
     }
 
     #[track_caller]
-    pub(super) fn converge(&mut self, limit: Duration, members: &[usize]) {
+    pub(crate) fn converge(&mut self, limit: Duration, members: &[usize]) {
         self.wait(limit, |w| w.has_converged(members));
     }
 
     #[track_caller]
-    pub(super) fn await_stop(&mut self, limit: Duration, at: usize) -> StopReason {
+    pub(crate) fn await_stop(&mut self, limit: Duration, at: usize) -> StopReason {
         self.wait(limit, |w| w[at].stopped.is_some());
         self[at].stopped.clone().unwrap()
     }
 
-    pub(super) fn config(&self, at: usize) -> &Arc<Configuration> {
+    pub(crate) fn config(&self, at: usize) -> &Arc<Configuration> {
         self.node(at).configuration().unwrap()
     }
 
-    pub(super) fn config_log(&self, at: usize) -> &Raft {
+    pub(crate) fn config_log(&self, at: usize) -> &Raft {
         self.node(at).view().raft.unwrap()
     }
 }
 
 /// `count` stopped machines named `n0`, `n1` and so on.
-pub(super) fn machines(count: usize, defaults: &Defaults) -> World {
+pub(crate) fn machines(count: usize, defaults: &Defaults) -> World {
     let mut world = World::new();
     for number in 0..count {
         world.add(&format!("n{number}"), defaults.clone());
@@ -83,31 +83,31 @@ pub(super) fn machines(count: usize, defaults: &Defaults) -> World {
 }
 
 /// Defaults under which the server `name` is a replica and all others are masters.
-pub(super) fn with_replica(name: &str) -> Defaults {
+pub(crate) fn with_replica(name: &str) -> Defaults {
     let roles = [("*".to_owned(), Role::Master), (name.to_owned(), Role::Replica)];
     Defaults { roles: roles.into(), ..Defaults::default() }
 }
 
-pub(super) fn remove(name: &str) -> Command {
+pub(crate) fn remove(name: &str) -> Command {
     Command::ChangeServer { server: name.to_owned(), change: OperatorChange::Remove }
 }
 
 /// Runs for `rounds` quarters of a second, restarting dissolved nodes after each.
-pub(super) fn run_merging(world: &mut World, rounds: u32) {
+pub(crate) fn run_merging(world: &mut World, rounds: u32) {
     for _ in 0..rounds {
         world.run(SECOND / 4);
         restart_dissolved(world);
     }
 }
 
-pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-pub(super) fn dynamic() -> Defaults {
+pub(crate) fn dynamic() -> Defaults {
     Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() }
 }
 
 /// A cluster of `count` machines that were started together.
-pub(super) fn cluster(count: usize, defaults: &Defaults) -> World {
+pub(crate) fn cluster(count: usize, defaults: &Defaults) -> World {
     let mut world = World::new();
     for number in 0..count {
         world.launch(&format!("n{number}"), defaults.clone());
@@ -118,28 +118,28 @@ pub(super) fn cluster(count: usize, defaults: &Defaults) -> World {
     world
 }
 
-pub(super) fn coordinator(world: &World, at: usize) -> usize {
+pub(crate) fn coordinator(world: &World, at: usize) -> usize {
     let leader = world.config_log(at).leader().unwrap();
     (0..world.machines.len()).find(|n| world.id(*n) == leader).unwrap()
 }
 
-pub(super) fn status_of(world: &World, at: usize, server: usize) -> Option<ServerStatus> {
+pub(crate) fn status_of(world: &World, at: usize, server: usize) -> Option<ServerStatus> {
     let id = world.id(server);
     world.config(at).servers.get(&id).map(|s| s.status)
 }
 
 #[track_caller]
-pub(super) fn start_members(world: &mut World, nodes: &[usize], expected_members: &[usize]) {
+pub(crate) fn start_members(world: &mut World, nodes: &[usize], expected_members: &[usize]) {
     nodes.iter().for_each(|node| world.start(*node));
     world.converge(SECOND * 20, expected_members);
 }
 
-pub(super) fn succeeded(world: &World, at: usize, id: CommandId) -> bool {
+pub(crate) fn succeeded(world: &World, at: usize, id: CommandId) -> bool {
     matches!(world[at].replies.get(&id), Some(Ok(_)))
 }
 
 /// Clusters of the given sizes, partitioned from each other.
-pub(super) fn partitioned_clusters(sizes: &[usize]) -> (World, Vec<Vec<usize>>) {
+pub(crate) fn partitioned_clusters(sizes: &[usize]) -> (World, Vec<Vec<usize>>) {
     let mut world = machines(sizes.iter().sum(), &Defaults::default());
     let mut numbers = 0..world.machines.len();
     let groups: Vec<Vec<usize>> =
@@ -155,7 +155,7 @@ pub(super) fn partitioned_clusters(sizes: &[usize]) -> (World, Vec<Vec<usize>>) 
 
 /// Does what the server does after a dissolution: archives the directory and restarts with a new
 /// id.
-pub(super) fn restart_dissolved(world: &mut World) {
+pub(crate) fn restart_dissolved(world: &mut World) {
     for number in 0..world.machines.len() {
         let Some(StopReason::Dissolved { dissolved, into, importer_id, .. }) =
             world[number].stopped.clone()
@@ -170,7 +170,7 @@ pub(super) fn restart_dissolved(world: &mut World) {
 }
 
 /// Runs for up to `seconds`, restarting dissolved nodes, until all machines form one cluster.
-pub(super) fn await_single_cluster(world: &mut World, seconds: u32) -> bool {
+pub(crate) fn await_single_cluster(world: &mut World, seconds: u32) -> bool {
     let all: Vec<usize> = (0..world.machines.len()).collect();
     (0..seconds * 4).any(|_| {
         run_merging(world, 1);

@@ -19,6 +19,8 @@ mod lifecycle;
 mod merge;
 mod rejoin;
 mod releases;
+#[path = "../../src/fixture/secret.rs"]
+mod secret;
 mod seeds;
 mod world;
 
@@ -28,23 +30,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::helpers::*;
+use self::secret::Secret;
 use self::world::{Machine, STEP, World};
-use crate::configuration::*;
-use crate::fixture::Secret;
-use crate::ids::*;
-use crate::marks::reaches;
-use crate::raft::{Entry, Payload, Raft};
-use crate::storage::{Recovered, StorageOp};
-use crate::time::Time;
-use crate::wire::{Hello, Packet, PeerInfo, StaleReason, encode_packet};
-use crate::*;
-
-impl Cluster {
-    fn configuration(&self) -> Option<&Arc<Configuration>> {
-        self.view().cluster_config
-    }
-
-    fn cluster_id(&self) -> Option<ClusterId> {
-        self.view().identity.known_cluster()
-    }
-}
+use quorate_cluster::configuration::*;
+use quorate_cluster::raft::ids::*;
+use quorate_cluster::raft::marks::reaches;
+use quorate_cluster::raft::storage::{Recovered, StorageOp};
+use quorate_cluster::raft::time::Time;
+use quorate_cluster::raft::{Entry, Payload, Raft};
+use quorate_cluster::wire::{Hello, Packet, PeerInfo, StaleReason, encode_packet};
+use quorate_cluster::*;

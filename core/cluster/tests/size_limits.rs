@@ -1,14 +1,23 @@
 //! Size limits of the configuration, which must always fit in one packet.
 
-use super::*;
-use crate::ids::{Index, Term};
-use crate::raft::{Body, Membership, Message, Snapshot};
-use crate::version::Release;
-use crate::wire;
-use crate::wire::{PACKET_BYTES_MAX, Packet};
+#[allow(dead_code, reason = "the unit tests use the rest")]
+#[path = "../src/fixture/commands.rs"]
+mod commands;
+#[allow(dead_code, reason = "the unit tests use the rest")]
+#[path = "../src/fixture/secret.rs"]
+mod secret;
+
+use quorate_cluster::configuration::*;
+use quorate_cluster::raft::ids::{ClusterId, DatabaseId, Incarnation, Index, LogId, NodeId, Term};
+use quorate_cluster::raft::version::Release;
+use quorate_cluster::raft::{Body, Membership, Message, Snapshot};
+use quorate_cluster::wire::{self, PACKET_BYTES_MAX, Packet};
+use quorate_cluster::{configuration, raft};
+
+use self::commands::{apply, *};
 
 /// A configuration with `count` servers that have long names.
-pub(crate) fn servers(count: u128) -> Configuration {
+fn servers(count: u128) -> Configuration {
     let mut config = cluster(&["a"]);
     // Real ids are random, so nearly all have the longest encoding.
     for number in 2..=count {
@@ -32,10 +41,10 @@ fn database_count_is_limited() {
     let mut state = Some(cluster(&["a"]));
     for number in 0..Configuration::DATABASES_MAX {
         let id = DatabaseId(number as u128);
-        let create = ConfigCommand::create_database(format!("db{number}"), id);
+        let create = create_database(format!("db{number}"), id);
         apply(&mut state, &create).unwrap();
     }
-    let one_more = ConfigCommand::create_database("more", DatabaseId(9));
+    let one_more = create_database("more", DatabaseId(9));
     let expected = Rejection::TooManyDatabases { max: 10_000 };
     assert_eq!(refused(&state.unwrap(), &one_more), expected);
 }
@@ -56,7 +65,7 @@ fn shard_count_is_limited_per_database_and_per_cluster() {
     assert_eq!(full.last_log, LogId(16_384));
     let expected = Rejection::TooManyLogs { requested: 16_385, max: 16_384 };
     assert_eq!(refused(&full, &add_shard("more", &on("+"))), expected);
-    assert_eq!(refused(&full, &ConfigCommand::create_database("more", DEMO)), expected);
+    assert_eq!(refused(&full, &create_database("more", DEMO)), expected);
 }
 
 #[test]
@@ -145,4 +154,59 @@ fn full_config_can_still_shrink() {
     let fewer = after(&config, &ConfigCommand::DropDatabase { name: "db0".to_owned() });
     let fewer = after(&after(&fewer, &away(2)), &remove(2, RemoveReason::Operator));
     assert!(fewer.encoded_bytes() < config.encoded_bytes());
+}
+
+/// The source cluster of an import, and the importer's id there.
+const SOURCE: ClusterId = ClusterId(77);
+const IMPORTER: NodeId = NodeId(770);
+
+/// A reservation for databases with the maximum number of shards, each placed on every server.
+fn large(databases: u128) -> ImportReservation {
+    let shard = |n: usize| if n == 0 { MAIN.to_owned() } else { format!("s{n}") };
+    let names: Vec<String> = (0..Configuration::SHARDS_MAX).map(shard).collect();
+    let databases = (1..=databases).map(|number| {
+        let id = (u128::MAX >> 64) - number;
+        let shards = names[1..].iter().map(|name| (name.clone(), on("+"))).collect();
+        ImportedDatabase {
+            name: format!("large{number}"),
+            source_id: DatabaseId(id),
+            id: DatabaseId(id << 64),
+            rules: DatabaseRules { shards, ..DatabaseRules::default() },
+            logs: names.iter().cloned().zip((1..).map(LogId)).collect(),
+        }
+    });
+    let (name, databases) = ("guest".to_owned(), databases.collect());
+    ImportReservation { importer: IMPORTER, name, attempt: (1, 1), databases, restrictions: None }
+}
+
+fn reserve(request: &ImportReservation) -> ConfigCommand {
+    ConfigCommand::Reserve { cluster: SOURCE, reservation: Box::new(request.clone()) }
+}
+
+fn importer_join() -> ConfigCommand {
+    let mut command = join(900, "guest");
+    if let ConfigCommand::Join { dissolved_from, importer_id, .. } = &mut command {
+        (*dissolved_from, *importer_id) = (vec![SOURCE], Some(IMPORTER));
+    }
+    command
+}
+
+#[test]
+fn import_that_would_exceed_the_size_limit_is_rejected() {
+    let rejection = refused(&servers(60), &reserve(&large(12)));
+    assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
+}
+
+#[test]
+fn config_space_is_kept_for_a_reserved_import() {
+    let request = large(9);
+    let config = after(&servers(60), &reserve(&request));
+    let create = |name: &str, rules: &DatabaseRules| {
+        let (name, id, rules) = (name.to_owned(), DatabaseId(5), Box::new(rules.clone()));
+        ConfigCommand::CreateDatabase { name, id, rules }
+    };
+    let config = after(&config, &create("small", &DatabaseRules::default()));
+    let rejection = refused(&config, &create("much", &request.databases[0].rules));
+    assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
+    assert_eq!(after(&config, &importer_join()).databases.len(), 10);
 }

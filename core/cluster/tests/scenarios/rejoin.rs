@@ -209,7 +209,7 @@ fn server_that_commits_its_own_old_leave_after_a_restart_rejoins() {
     [0, 1].into_iter().for_each(|n| world.kill(n));
     // Its last entry is its own leave, which is not committed.
     let leave = ConfigCommand::Remove { node: world.id(0), reason: RemoveReason::Left };
-    let data = crate::encode_command(&leave);
+    let data = quorate_codec::encode(&leave).into();
     let log = world[0].disk.logs.get_mut(&LogId::CONFIGURATION).unwrap();
     let last = log.entries.last().expect("entries").clone();
     let payload = Payload::Data(data);

@@ -221,7 +221,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     let info = |cluster: Option<ClusterId>| {
         Packet::PeerInfo(PeerInfo {
             checksum: 0,
-            cluster_version: crate::version::ClusterVersion::FIRST,
+            cluster_version: quorate_cluster::raft::version::ClusterVersion::FIRST,
             cluster,
             seeking: cluster.is_none(),
             version: ConfigVersion(u64::from(cluster.is_some())),

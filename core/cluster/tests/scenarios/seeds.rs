@@ -99,7 +99,7 @@ fn listed_servers_bootstrap_only_with_a_majority() {
         assert_eq!(world.config(2).defaults.expect, 3);
         assert!(!bootstraps(&mut world, 0) && world.node(1).state() == State::Discovering);
         let blocker = world.node(0).diagnostics(&()).bootstrap_blocker;
-        assert_eq!(blocker, Some(crate::BootstrapBlocker::MajorityUnreachable));
+        assert_eq!(blocker, Some(quorate_cluster::BootstrapBlocker::MajorityUnreachable));
         world.heal();
         world.converge(SECOND * 10, &[0, 1, 2, 3, 4]);
     }

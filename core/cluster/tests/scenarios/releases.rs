@@ -1,7 +1,7 @@
 //! Servers of different releases, and the cluster version.
 
 use super::*;
-use crate::version::{ClusterVersion, Versions};
+use quorate_cluster::raft::version::{ClusterVersion, Versions};
 
 const OLD: ClusterVersion = ClusterVersion::NEWEST;
 const NEW: ClusterVersion = ClusterVersion(OLD.0 + 1);
@@ -83,7 +83,11 @@ fn of_two_empty_clusters_the_older_one_survives() {
 fn databases_do_not_move_between_versions() {
     let (mut world, _) = partitioned_clusters(&[1, 1]);
     for (at, name) in [(0, "a"), (1, "b")] {
-        let create = ConfigCommand::create_database(name, crate::ids::DatabaseId(at as u128));
+        let create = ConfigCommand::CreateDatabase {
+            name: name.into(),
+            id: DatabaseId(at as u128),
+            rules: Box::default(),
+        };
         assert_eq!(submit(&mut world, at, create), Ok(()));
     }
     upgrade(&mut world, &[0]);
@@ -97,14 +101,29 @@ fn databases_do_not_move_between_versions() {
     }
 }
 
+/// A host that stores another text than [`Secret`] does.
+#[derive(Debug)]
+struct Misspelling;
+
+impl HostRules for Misspelling {
+    fn apply(
+        &self,
+        config: &Configuration,
+        command: &ConfigCommand,
+    ) -> Result<Option<HostValue>, Rejection> {
+        let is_text = matches!(command, ConfigCommand::Host { .. });
+        Secret.apply(config, &if is_text { Secret::set("txet") } else { command.clone() })
+    }
+}
+
 #[test]
 fn peers_notice_a_configuration_that_was_applied_differently() {
     let mut world = cluster(3, &Defaults::default());
     assert_eq!(world.node(0).diagnostics(&()).diverged_peers.len(), 0);
-    let config = world[2].node.as_mut().unwrap().node.cluster_config.as_mut().unwrap();
-    Arc::make_mut(config).owner_slots.reverse();
-    let names = vec![world.config(0).name_of(world.id(0))];
-    assert_eq!(submit(&mut world, 0, ConfigCommand::SetTieBreakers(names)), Ok(()));
+    world.kill(2);
+    world[2].host = &Misspelling;
+    start_members(&mut world, &[2], &[0, 1, 2]);
+    assert_eq!(submit(&mut world, 0, Secret::set("text")), Ok(()));
     world.wait(SECOND, |world| {
         world.node(0).diagnostics(&()).diverged_peers.into_iter().eq([world.id(2)])
     });
