@@ -4,10 +4,11 @@ use std::process::Command;
 
 #[test]
 fn seeds_on_real_storage_pass_and_repeat_exactly() {
-    let output = Command::new(env!("CARGO_BIN_EXE_quorate-sim-storage"))
-        .args(["campaign", "--seeds", "0..4", "--profile", "disk", "--twice"])
-        .output()
-        .expect("the simulator starts");
+    let output =
+        Command::new(std::env::var("CARGO_BIN_EXE_quorate-sim-storage").expect("Cargo sets it"))
+            .args(["campaign", "--seeds", "0..4", "--profile", "disk", "--twice"])
+            .output()
+            .expect("the simulator starts");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     for counter in ["power-losses", "sectors-lost", "starts-interrupted", "audits"] {
