@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn slow_body_succeeds_and_stalled_body_times_out() {
         let max_wait = Duration::from_secs(1);
         let parts = |last: Duration| {

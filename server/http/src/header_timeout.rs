@@ -105,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn header_timeout_does_not_apply_between_requests() {
         let (server, mut client) = tokio::io::duplex(100);
         let (in_progress, max_wait) = (RequestInProgress::default(), Duration::from_millis(50));
@@ -130,7 +130,7 @@ mod tests {
         assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn silent_new_connection_times_out() {
         let (server, _client) = tokio::io::duplex(100);
         let mut server = HeaderReadTimeout::new(

@@ -32,7 +32,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn slow_reader_succeeds_and_stalled_reader_times_out() {
         let max_wait = Duration::from_secs(1);
         let (server, mut client) = tokio::io::duplex(10);
