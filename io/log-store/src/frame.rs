@@ -92,7 +92,7 @@ impl SegmentHeader {
         quorate_system::dev_assert!(out.len() == SEGMENT_HEADER_BYTES);
         let crc = crc32c::crc32c(&out[12..]);
         out[8..12].copy_from_slice(&crc.to_le_bytes());
-        out.resize(BLOCK_BYTES, 0);
+        pad_to_block(&mut out);
         out.repeat(2)
     }
 
@@ -219,7 +219,13 @@ pub(super) fn frame_bytes(parts: usize) -> u64 {
 /// payload, the manifest and the mirror, each smaller than 4 GiB.
 pub(super) fn encode_frame(out: &mut Vec<u8>, pos: FramePosition, parts: [&[u8]; 3]) {
     encode(out, pos, 0, parts);
-    out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
+    pad_to_block(out);
+}
+
+/// Appends zeros up to the end of a block. Unlike `resize`, this is fast in a development build too.
+fn pad_to_block(out: &mut Vec<u8>) {
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    out.extend_from_slice(&ZEROS[..out.len().next_multiple_of(BLOCK_BYTES) - out.len()]);
 }
 
 /// Replaces the contents of `out` with a trailer.

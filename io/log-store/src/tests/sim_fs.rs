@@ -218,7 +218,8 @@ fn name(path: &Path) -> String {
 
 fn write_at(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
     if bytes.len() < offset + new.len() {
-        bytes.resize(offset + new.len(), 0);
+        // Unoptimized, `resize` writes one byte at a time.
+        bytes.append(&mut vec![0; offset + new.len() - bytes.len()]);
     }
     bytes[offset..offset + new.len()].copy_from_slice(new);
 }
