@@ -5,7 +5,7 @@ mod seeds;
 use quorate_node::backup::BackupSettings;
 use quorate_node::configuration::{DatabaseRules, PlacementRule, QuorumRule, Registration, Role};
 use quorate_sim::plan::{
-    Action, BackupPlan, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
+    Action, BackupPlan, Case, ClientPlan, ClientWorkload, CrashPoint, DatabaseRequest, KeyPlan,
     OperatorRequest, PlacementPlan, Plan, Profile, RestoreSource, ScheduledAction, SwapStep,
     UpgradePlan, WrongClockPlan,
 };
@@ -829,4 +829,15 @@ fn field_without_a_gate_is_noticed() {
         violation.contains("ungated-format") && violation.contains("entry.sessions"),
         "{violation}"
     );
+}
+
+#[test]
+fn saved_case_reproduces_the_run() {
+    for seed in [3, 17, 40] {
+        let case = Case::of(seed, Profile::Swarm);
+        let parsed = Case::parse(&case.to_json()).expect("parses");
+        let (original, _) = run(seed, Options::default());
+        let (replayed, _) = run_plan(parsed.plan(), Options::default());
+        assert_eq!((original.hash, original.events), (replayed.hash, replayed.events), "{seed}");
+    }
 }

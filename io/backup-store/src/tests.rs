@@ -269,7 +269,9 @@ fn audit_finds_each_loss_from_the_depth_that_reads_it() {
 #[test]
 fn large_snapshot_is_transferred_in_parts() {
     with_each_format(|mut fixture, _| {
-        (0..9).for_each(|_| fixture.write("INSERT INTO t (data) VALUES (randomblob(2000000))"));
+        let bytes = crate::worker::PART_BYTES / 4;
+        let insert = format!("INSERT INTO t (data) VALUES (randomblob({bytes}))");
+        (0..9).for_each(|_| fixture.write(&insert));
         fixture.snapshot();
         assert_eq!(fixture.prune(), BackupOutput::Done);
         assert_eq!(fixture.rows(lsn(10)), Ok(9));

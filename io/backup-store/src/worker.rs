@@ -33,7 +33,7 @@ use quorate_sqlite::check_copy_pages;
 /// Bytes read from a copy at a time.
 const READ_BYTES: u32 = 1 << 20;
 /// The size of a snapshot's parts, unless it would need more than [`PARTS_MAX`].
-const PART_BYTES: usize = 8 << 20;
+pub(crate) const PART_BYTES: usize = if cfg!(test) { 512 << 10 } else { 8 << 20 };
 /// S3 allows 10,000 parts. The rest is a margin for incompressible data.
 const PARTS_MAX: u64 = 9_000;
 /// How often a snapshot that waits for the store checks the copy's WAL and for a shutdown.

@@ -38,7 +38,7 @@ static EVICTION_LOCK: Mutex<Option<Suspension>> = Mutex::new(None);
 const SUSPENSION_MAX: Duration = Duration::from_secs(600);
 
 /// How long an eviction waits for the space of the deleted files to become free.
-const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 5 });
 /// How often the free space is measured during that wait.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 

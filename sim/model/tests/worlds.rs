@@ -4,7 +4,9 @@ use quorate_model::{Cluster, Invariant, SearchOptions, World, search};
 
 fn check(name: &str) {
     let world = World::named(name).expect("the world exists");
-    let outcome = search(Cluster::new(world), SearchOptions::default(), |_, _| {});
+    let threads = std::thread::available_parallelism().expect("the number of cores is known");
+    let options = SearchOptions { threads, ..SearchOptions::default() };
+    let outcome = search(Cluster::new(world), options, |_, _| {});
     println!("{}", outcome.line(world));
     assert!(outcome.passed() && outcome.complete, "{}", outcome.problems());
     assert!(outcome.unique > 10, "world {name} has suspiciously few states");

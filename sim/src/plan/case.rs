@@ -200,22 +200,6 @@ impl Case {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Options, run, run_plan};
-
-    #[test]
-    fn saved_case_reproduces_the_run() {
-        for seed in [3, 17, 40] {
-            let case = Case::of(seed, Profile::Swarm);
-            let parsed = Case::parse(&case.to_json()).expect("parses");
-            let (original, _) = run(seed, Options::default());
-            let (replayed, _) = run_plan(parsed.plan(), Options::default());
-            assert_eq!(
-                (original.hash, original.events),
-                (replayed.hash, replayed.events),
-                "{seed}"
-            );
-        }
-    }
 
     #[test]
     fn rejects_references_to_unknown_hosts_and_faults() {

@@ -231,12 +231,20 @@ fn dump(copy: &SqliteEngine) -> Vec<String> {
         let width = statement.column_count();
         let mut rows = statement.raw_query();
         while let Some(row) = rows.next().unwrap() {
-            let values: Vec<_> = (0..width).map(|column| row.get_ref(column).unwrap()).collect();
+            let values: Vec<_> = (0..width).map(|at| dumped(row.get_ref(at).unwrap())).collect();
             lines.push(format!("{sql}: {values:?}"));
         }
     }
     lines.sort_unstable();
     lines
+}
+
+/// A value for [`dump`]. A long text or blob is hashed, because formatting its bytes is slow.
+fn dumped(value: rusqlite::types::ValueRef<'_>) -> String {
+    match value.as_bytes() {
+        Ok(bytes) if bytes.len() > 64 => format!("{} {}", value.data_type(), blake3::hash(bytes)),
+        _ => format!("{value:?}"),
+    }
 }
 
 /// The result of a query on a plain SQLite connection.

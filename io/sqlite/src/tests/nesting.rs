@@ -57,26 +57,54 @@ fn expansion_of_views_ends_at_the_time_limit() {
     });
 }
 
+fn nested(open: &str, inner: &str, close: &str, depth: usize) -> String {
+    format!("{}{inner}{}", open.repeat(depth), close.repeat(depth))
+}
+
+/// Queries whose expressions are too deep once their common table expressions are expanded.
+fn too_deep_queries() -> [String; 5] {
+    let columns = [
+        format!("a{}", "+1".repeat(900)),
+        format!("a{}", " OR random()".repeat(900)),
+        nested("abs(", "a", ")", 400),
+        nested("random()+(", "a", ")", 600),
+        nested("CASE WHEN ", "a", " THEN 1 END", 300),
+    ];
+    columns.map(|column| chained_query(45, &column))
+}
+
+/// Runs `test` on a node's stack, and on a smaller one. An application's thread may have such a
+/// stack, and the limits follow it.
+fn on_each_stack(test: fn()) {
+    on_worker(test);
+    std::thread::Builder::new().stack_size(2 << 20).spawn(test).unwrap().join().unwrap();
+}
+
+fn assert_result_or_error(copies: &Copies, sql: &str) {
+    let outcome = copies.follower.reader().unwrap().query(&transaction(&[sql]), &copies.limits);
+    if let Err(error) = outcome.unwrap().1.result {
+        assert_eq!(error.kind, SqlErrorKind::Statement, "{error}: {}", &sql[..80]);
+    }
+}
+
+#[test]
+fn deep_conditions_get_their_result_or_an_error() {
+    on_each_stack(|| {
+        let copies = with_one_row();
+        for sql in too_deep_queries() {
+            assert_result_or_error(&copies, &(sql + " WHERE a"));
+        }
+    });
+}
+
 #[test]
 fn nesting_of_any_kind_gets_its_result_or_an_error() {
-    let test = || {
+    on_each_stack(|| {
         let mut copies = with_one_row();
         copies.run(&[
             "CREATE VIRTUAL TABLE f5 USING fts5(a)",
             "CREATE VIRTUAL TABLE f4 USING fts4(a)",
         ]);
-        let nested = |open: &str, inner: &str, close: &str, depth: usize| {
-            format!("{}{inner}{}", open.repeat(depth), close.repeat(depth))
-        };
-        let columns = [
-            format!("a{}", "+1".repeat(900)),
-            format!("a{}", " OR random()".repeat(900)),
-            nested("abs(", "a", ")", 400),
-            nested("random()+(", "a", ")", 600),
-            nested("CASE WHEN ", "a", " THEN 1 END", 300),
-        ];
-        let too_deep = columns.iter().map(|column| chained_query(45, column));
-        let conditions = columns.iter().map(|it| chained_query(45, it) + " WHERE a");
         let compound = format!("a FROM t{} UNION ALL SELECT a", " UNION SELECT 1".repeat(3));
         let others = [
             chained_query(900, &compound),
@@ -88,23 +116,15 @@ fn nesting_of_any_kind_gets_its_result_or_an_error() {
             format!("SELECT * FROM f5('{}')", nested("(a NOT ", "b", ")", 100_000)),
             format!("SELECT * FROM f4 WHERE a MATCH '{}'", nested("(a NOT ", "b", ")", 100_000)),
         ];
-        for sql in too_deep.chain(conditions).chain(others) {
-            let outcome =
-                copies.follower.reader().unwrap().query(&transaction(&[&sql]), &copies.limits);
-            if let Err(error) = outcome.unwrap().1.result {
-                assert_eq!(error.kind, SqlErrorKind::Statement, "{error}: {}", &sql[..80]);
-            }
-        }
-        let sql = chained_query(45, &columns[0]);
-        copies.rejects(&[&format!("INSERT INTO t {sql}")], SqlErrorKind::Statement, TOO_DEEP);
+        let too_deep = too_deep_queries();
+        too_deep.iter().chain(&others).for_each(|sql| assert_result_or_error(&copies, sql));
+        let insert = format!("INSERT INTO t {}", too_deep[0]);
+        copies.rejects(&[&insert], SqlErrorKind::Statement, TOO_DEEP);
         let porters = "porter ".repeat(500_000);
         copies.refused(&[&format!("CREATE VIRTUAL TABLE p USING fts5(a, tokenize = '{porters}')")]);
         copies.run(&["INSERT INTO t VALUES(1)"]);
         copies.finish();
-    };
-    on_worker(test);
-    // An application's thread may have a smaller stack, and the limits follow it.
-    std::thread::Builder::new().stack_size(2 << 20).spawn(test).unwrap().join().unwrap();
+    });
 }
 
 #[test]

@@ -414,10 +414,19 @@ fn advance_all(world: &mut World, txns: &mut [(i64, Stage, TicketId)]) {
 }
 
 #[test]
-fn transactions_are_atomic_and_exactly_once_under_random_failures() {
-    let reached: Vec<[bool; 3]> = (0..1500).map(explore).collect();
+fn transactions_are_atomic_and_exactly_once_under_random_failures_first_part() {
+    explore_all(0..750);
+}
+
+#[test]
+fn transactions_are_atomic_and_exactly_once_under_random_failures_second_part() {
+    explore_all(750..1500);
+}
+
+fn explore_all(seeds: std::ops::Range<u64>) {
+    let reached: Vec<[bool; 3]> = seeds.map(explore).collect();
     for (outcome, name) in ["not applied", "unknown", "done"].iter().enumerate() {
         let runs = reached.iter().filter(|run| run[outcome]).count();
-        assert!(runs > 50, "{name} in {runs} runs");
+        assert!(runs > 25, "{name} in {runs} runs");
     }
 }
