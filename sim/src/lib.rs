@@ -37,4 +37,4 @@ mod world;
 
 pub use network::address;
 pub use outcome::{Report, Violation};
-pub use run::{Options, run, run_plan, run_plan_twice, run_twice};
+pub use run::{Options, run, run_plan, run_plan_on, run_plan_twice, run_twice};

@@ -10,6 +10,7 @@ use quorate_node::marks;
 use crate::hash::Fingerprint;
 use crate::outcome::{Report, Violation};
 use crate::plan::{Plan, Profile};
+use crate::storage::{MemoryTier, Tier};
 use crate::trace::Trace;
 use crate::world::{EVENTS_MAX, World};
 
@@ -44,13 +45,14 @@ fn capture_panics() {
 /// violation.
 fn run_world(
     plan: Plan,
+    tier: &'static dyn Tier,
     fingerprint: Fingerprint,
     trace: Trace,
     events_max: u64,
 ) -> (Report, Fingerprint, Trace) {
     capture_panics();
     let _before = marks::take();
-    let mut world = World::new(plan, fingerprint, trace);
+    let mut world = World::new(plan, tier, fingerprint, trace);
     QUIET.set(true);
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| world.run(events_max)));
     QUIET.set(false);
@@ -77,15 +79,28 @@ pub fn run(seed: u64, options: Options) -> (Report, Trace) {
     run_plan(Profile::default().plan(seed), options)
 }
 
-/// Runs a plan once.
+/// Runs a plan once, with storage in memory.
 pub fn run_plan(plan: Plan, options: Options) -> (Report, Trace) {
-    let (report, _, trace) = run_world(plan, Fingerprint::default(), options.trace, EVENTS_MAX);
+    run_plan_on(&MemoryTier, plan, options)
+}
+
+/// Runs a plan once, with the storage of `tier`.
+pub fn run_plan_on(tier: &'static dyn Tier, plan: Plan, options: Options) -> (Report, Trace) {
+    let (report, _, trace) =
+        run_world(plan, tier, Fingerprint::default(), options.trace, EVENTS_MAX);
     (report, trace)
 }
 
 /// Runs a plan for at most `events_max` events.
 pub(crate) fn run_plan_within(plan: Plan, events_max: u64) -> Report {
-    run_world(plan, Fingerprint::default(), Trace::default(), events_max.min(EVENTS_MAX)).0
+    run_world(
+        plan,
+        &MemoryTier,
+        Fingerprint::default(),
+        Trace::default(),
+        events_max.min(EVENTS_MAX),
+    )
+    .0
 }
 
 /// Runs a seed twice and checks that all events are identical.
@@ -96,11 +111,16 @@ pub fn run_twice(seed: u64) -> Report {
 /// Runs a plan twice and checks that all events are identical.
 pub fn run_plan_twice(plan: Plan) -> Report {
     let seed = plan.seed;
-    let (first, fingerprint, _) =
-        run_world(plan.clone(), Fingerprint::recording(), Trace::default(), EVENTS_MAX);
+    let (first, fingerprint, _) = run_world(
+        plan.clone(),
+        &MemoryTier,
+        Fingerprint::recording(),
+        Trace::default(),
+        EVENTS_MAX,
+    );
     let record = fingerprint.into_record();
     let (mut second, fingerprint, _) =
-        run_world(plan, Fingerprint::comparing(record), Trace::default(), EVENTS_MAX);
+        run_world(plan, &MemoryTier, Fingerprint::comparing(record), Trace::default(), EVENTS_MAX);
     if let Some(event) = fingerprint.differs_at() {
         let detail = format!("two runs of seed {seed} first differ at event {event}");
         second.violation = Some(Violation::new("not-deterministic", detail));

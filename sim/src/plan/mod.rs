@@ -55,7 +55,6 @@ use quorate_node::{Limits, Timings};
 
 use crate::network::MS;
 use crate::random::{MILLION, RngStream, SimRng};
-use crate::storage::{MemoryTier, Tier};
 
 /// The delays and fault rates of the network. Probabilities are in parts per million.
 #[derive(Clone, Debug, Default)]
@@ -248,8 +247,6 @@ pub struct Plan {
     pub idle_clients: BTreeSet<usize>,
     /// An explicit schedule, or `None` to generate one.
     pub schedule: Option<Vec<ScheduledAction>>,
-    /// The storage of the nodes.
-    pub tier: &'static dyn Tier,
 }
 
 impl Plan {
@@ -385,7 +382,6 @@ impl Plan {
             script: Vec::new(),
             idle_clients: BTreeSet::new(),
             schedule: None,
-            tier: &MemoryTier,
             network: network(&mut rng),
             disks: disks(&mut rng),
             clocks: clocks(&mut rng),

@@ -440,7 +440,7 @@ impl World {
             }
             if !self.has_unnoticed_times() {
                 let [certain, doubted] =
-                    stored.check_restores_to_times(self.plan.tier, self.clock_slack())?;
+                    stored.check_restores_to_times(self.tier, self.clock_slack())?;
                 self.counts.add_many(Count::BackupRestoresToTime, certain);
                 self.counts.add_many(Count::BackupRestoresInDoubt, doubted);
             }

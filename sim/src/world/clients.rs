@@ -352,7 +352,7 @@ impl World {
     ) -> Result<u64, Violation> {
         let mut request = Work::request(request, pending.client.and_then(caller_of));
         if self.fatal.is_armed(false) {
-            self.fatal.mark(self.plan.tier, false, request.transaction.statements_mut());
+            self.fatal.mark(self.tier, false, request.transaction.statements_mut());
         }
         let id = self.record_request(host, pending);
         self.intrude(host, &request)?;

@@ -320,7 +320,7 @@ impl World {
             }
             (EngineCallKind::Commit(..) | EngineCallKind::Apply(..), _) => {
                 let is_due = |at: Position| at.index.0.is_multiple_of(FILE_COMPARISON_ENTRIES);
-                if !self.plan.tier.has_files() || position(self).is_some_and(is_due) {
+                if !self.tier.has_files() || position(self).is_some_and(is_due) {
                     self.compare_copy(host, dir, log)?;
                 }
             }
@@ -328,7 +328,7 @@ impl World {
         }
         if let EngineResponse::Executed(executed) = &answer
             && executed.effects.is_empty()
-            && self.plan.tier.has_files()
+            && self.tier.has_files()
             && let Some(at) = position(self)
         {
             let results = executed.outcomes.iter().filter_map(|it| it.result.as_ref().ok());

@@ -78,7 +78,7 @@ impl World {
         let mut statements = executed.iter().flat_map(|work| work.statements());
         let mark = statements.find_map(|statement| {
             let mut marks = self.fatal.crashes.keys().cloned();
-            marks.find(|mark| self.plan.tier.has_tag(statement, &Value::Text(mark.clone())))
+            marks.find(|mark| self.tier.has_tag(statement, &Value::Text(mark.clone())))
         });
         let Some((fault, crashes)) = mark.and_then(|mark| self.fatal.crashes.get_mut(&mark)) else {
             return Ok(false);

@@ -82,6 +82,7 @@ use crate::outcome::{CheckResult, Report, Violation, ensure};
 use crate::plan::{Plan, ScheduledAction, schedule};
 use crate::queue::Queue;
 use crate::random::RngStreams;
+use crate::storage::Tier;
 use crate::trace::{Trace, trace_event};
 use crate::view::{EventKind, Lane, TraceEvent};
 
@@ -108,6 +109,8 @@ pub(crate) fn first_due(due: &[u64]) -> (usize, u64) {
 pub(crate) struct World {
     /// The parameters of the run.
     pub plan: Plan,
+    /// The storage of the nodes.
+    tier: &'static dyn Tier,
     /// The scheduled faults and operator requests.
     schedule: Vec<ScheduledAction>,
     /// The simulated time in nanoseconds.
@@ -170,9 +173,14 @@ pub(crate) struct World {
 
 impl World {
     /// Creates the initial state of a run.
-    pub(crate) fn new(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> Self {
+    pub(crate) fn new(
+        plan: Plan,
+        tier: &'static dyn Tier,
+        fingerprint: Fingerprint,
+        trace: Trace,
+    ) -> Self {
         let mut plan = plan.with_small_limits_applied();
-        plan.tier.adapt(&mut plan);
+        tier.adapt(&mut plan);
         let seed = plan.seed;
         let mut rng = RngStreams::new(seed);
         let mut queue = Queue::default();
@@ -186,7 +194,7 @@ impl World {
         }
         let schedule = schedule(&plan);
         for (index, due) in
-            schedule.iter().enumerate().filter(|(_, due)| plan.tier.supports(&due.action))
+            schedule.iter().enumerate().filter(|(_, due)| tier.supports(&due.action))
         {
             queue.push(due.at, SimEvent::Scheduled(index));
         }
@@ -210,7 +218,8 @@ impl World {
             disks: Disks::default(),
             network: Network::new(seed, plan.network.clone()),
             previous_formats: plan.upgrade.map(crate::checks::PreviousFormats::new),
-            checks: Checks::new(plan.tier),
+            checks: Checks::new(tier),
+            tier,
             counts: Counts::default(),
             trace,
             issued: Vec::new(),

@@ -47,7 +47,7 @@ impl World {
             let Source::Backup(end) = shard.source else { continue };
             let key = (ClusterId::parse(&shard.cluster).expect("a cluster id"), shard.log);
             let objects = self.store.timelines[&key].at(Location::Shared);
-            let Some(file) = objects.restore(self.plan.tier, end.index)? else { return Ok(false) };
+            let Some(file) = objects.restore(self.tier, end.index)? else { return Ok(false) };
             self.recoveries.downloads.files.insert(key, file);
         }
         Ok(true)
@@ -67,7 +67,7 @@ impl World {
         for (log, origin) in Vec::from_iter(awaited) {
             let downloads = &mut self.recoveries.downloads;
             let Some(file) = downloads.files.get(&(origin.cluster, origin.log)) else { continue };
-            let (number, content) = (self.clients.next(), self.plan.tier.read_file(file));
+            let (number, content) = (self.clients.next(), self.tier.read_file(file));
             downloads.uploads.insert(number, content.expect("a restored file").hash().at);
             if self.disks.get_mut(dir).volume.upload(log, number, file.clone()) {
                 let recovered = Some(RecoveredContent::Upload(number));

@@ -76,7 +76,7 @@ impl World {
         );
         self.counts.add(Count::Backups);
         if let (Some(copy), Some(ledger)) =
-            (self.plan.tier.read_file(&file), self.checks.shard(cluster, log))
+            (self.tier.read_file(&file), self.checks.shard(cluster, log))
         {
             ledger.content.check_copy(&format!("the backup of host {host}"), &copy.hash())?;
         }
@@ -98,7 +98,7 @@ impl World {
         let found = self.shard_at(host, &database, shard).zip(self.hosts[host].dir);
         let Some((target, dir)) = found else { return Ok(None) };
         let number = self.clients.next();
-        let tier = self.plan.tier;
+        let tier = self.tier;
         let marked = |file| tier.edit_file(file, &mut |copy| add_marker_row(copy, number));
         let file = match content {
             RestoreSource::Garbage => Ok(b"rubbish".to_vec()),

@@ -119,7 +119,7 @@ impl World {
 
     /// Measures a host's finite disk, unless it has files, which run out of space by themselves.
     fn measure_imitation(&mut self, host: usize) -> Option<DiskSpace> {
-        if self.plan.tier.has_files() { None } else { self.measure(host) }
+        if self.tier.has_files() { None } else { self.measure(host) }
     }
 
     /// Tells a node about its disk, if that is finite and has changed.
@@ -287,7 +287,7 @@ impl World {
             CopyCall::StageUpload { .. }
             | CopyCall::FinishStage { .. }
             | CopyCall::InstallStaged { .. } => {
-                let files = self.backups.iter().filter_map(|file| self.plan.tier.read_file(file));
+                let files = self.backups.iter().filter_map(|file| self.tier.read_file(file));
                 (log, files.map(|copy| copy.disk_bytes()).max().unwrap_or(0))
             }
             _ => (log, 0),

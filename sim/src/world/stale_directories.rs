@@ -149,7 +149,8 @@ mod tests {
     /// A fault-free world with `hosts` hosts, after running for `ms` milliseconds.
     fn world(hosts: usize, ms: u64) -> World {
         let plan = Plan::fault_free(3, hosts, 600_000);
-        let mut world = World::new(plan, Fingerprint::default(), Trace::default());
+        let mut world =
+            World::new(plan, &crate::storage::MemoryTier, Fingerprint::default(), Trace::default());
         run_for(&mut world, ms);
         world
     }

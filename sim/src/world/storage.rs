@@ -39,7 +39,7 @@ impl World {
     ) -> DirId {
         let volume = match former.map(|dir| self.disks.get(dir)) {
             Some(former) => former.volume.successor(&former.durable, &state.identity),
-            None => self.plan.tier.create_volume(&state.identity),
+            None => self.tier.create_volume(&state.identity),
         };
         *self.hosts[host].dir.insert(self.disks.add(Directory::on(volume, state)))
     }

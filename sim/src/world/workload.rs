@@ -123,9 +123,7 @@ impl World {
         (cluster, log): ShardKey,
     ) -> SqlOperation {
         let (now, rng, counts) = (self.now, &mut self.rng.client, &mut self.counts);
-        if let Some(sql) =
-            self.plan.tier.draw_sql(&mut Context { now, has_faults: true, rng, counts })
-        {
+        if let Some(sql) = self.tier.draw_sql(&mut Context { now, has_faults: true, rng, counts }) {
             return (Operation::TierSql, sql);
         }
         let client = &self.clients.all[client_index].plan;

@@ -160,9 +160,9 @@ impl World {
         let operation = OPERATION_ID_BIT | number;
         if let (None, Some(first)) = (read_level, statements.first_mut()) {
             // Each write must be recognizable on the wire.
-            self.plan.tier.tag(first, Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
+            self.tier.tag(first, Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
         }
-        self.fatal.mark(self.plan.tier, true, &mut statements);
+        self.fatal.mark(self.tier, true, &mut statements);
         let ticket = TicketId(failover.next());
         let timeout_ms = failover.rng.pick(&failover.apps[app_index].plan.timeouts_ms);
         let timeout_ms =

@@ -111,7 +111,7 @@ impl World {
         kind: Op,
         mut statements: Statements,
     ) -> CheckResult {
-        self.fatal.mark(self.plan.tier, true, statements.statements_mut());
+        self.fatal.mark(self.tier, true, statements.statements_mut());
         let key = transfer.key_inserted.then_some(transfer.key);
         let op = match kind {
             Op::Begin(..) | Op::Step(..) => Operation::Step,

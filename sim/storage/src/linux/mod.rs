@@ -21,7 +21,7 @@ use quorate_sim::cli::{parse_seeds, result_line};
 use quorate_sim::plan::{Case, Profile};
 use quorate_sim::storage::Tier as _;
 use quorate_sim::trace::Trace;
-use quorate_sim::{Options, Report, Violation, run_plan, say};
+use quorate_sim::{Options, Report, Violation, run_plan_on, say};
 
 use self::tier::FileTier;
 
@@ -100,15 +100,14 @@ impl Run {
                 .map_err(|error| format!("cannot use {}: {error}", path.display()))?,
             None => Case::of(self.seed.unwrap_or_default(), self.profile),
         };
-        let mut plan = case.plan();
-        plan.tier = &FileTier;
+        let plan = case.plan();
         if self.case.is_some() && !case.schedule.iter().all(|due| FileTier.supports(&due.action)) {
             eprintln!("skipping the case's damaged values, which only quorate-sim can inject");
         }
         let trace = if self.verbose { Trace::print(false) } else { Trace::default() };
         let simulation = os::Simulation::start(plan.seed)
             .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
-        let (mut report, _) = run_plan(plan, Options { trace });
+        let (mut report, _) = run_plan_on(&FileTier, plan, Options { trace });
         drop(simulation);
         report.counts.extend(counts::take());
         match self.json {
