@@ -14,7 +14,7 @@ work=$target/previous
 # Writes the source of the release before the newest cluster version to $work/source.
 export_previous_source() {
     local version
-    version=$(basename "$(dirname "$(readlink sim/previous-schemas/node.json)")")
+    version=$(basename "$(dirname "$(readlink sim/checks/previous-schemas/node.json)")")
     rm -rf "$work/source" && mkdir -p "$work/source"
     git archive "$(cat "tests/fixtures/$version/commit")" | tar -xm -C "$work/source"
 }

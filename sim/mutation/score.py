@@ -61,7 +61,7 @@ MODEL_STATES = 6_000_000
 
 # The packages whose unit tests and scenarios a mutant can name, besides sim/tests/worlds.rs.
 TESTED = [f"quorate-{path.parent.name}" for path in ROOT.glob("core/*/Cargo.toml")]
-TESTED += ["quorate-sim"]
+TESTED += ["quorate-sim", "quorate-sim-checks"]
 
 # The fault profile for the mutants of a file. All others use "swarm".
 PROFILES = {

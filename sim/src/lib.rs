@@ -15,26 +15,21 @@
 //! seed reproduces its run bit for bit.
 #![forbid(unsafe_code)]
 
-mod checks;
 pub mod cli;
-mod clock;
-mod counts;
-mod disk;
-mod hash;
+mod fingerprint;
 mod liveness;
 mod network;
-pub mod outcome;
-pub mod plan;
 mod queue;
-mod random;
 mod run;
 mod shrink;
-pub mod storage;
-mod story;
 pub mod trace;
-mod view;
 mod world;
 
-pub use network::address;
+use quorate_sim_checks::{self as checks, counts, disk};
+pub use quorate_sim_checks::{outcome, storage};
+pub use quorate_sim_plan as plan;
+use quorate_sim_trace::view;
+
 pub use outcome::{Report, Violation};
+pub use plan::addresses::address;
 pub use run::{Options, run, run_plan, run_plan_on, run_plan_twice, run_twice};

@@ -7,7 +7,7 @@ use std::sync::Once;
 
 use quorate_node::marks;
 
-use crate::hash::Fingerprint;
+use crate::fingerprint::Fingerprint;
 use crate::outcome::{Report, Violation};
 use crate::plan::{Plan, Profile};
 use crate::storage::{MemoryTier, Tier};

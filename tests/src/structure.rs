@@ -44,7 +44,14 @@ fn each_crate_depends_only_on_the_layers_below_it() {
     let below_server = Vec::from_iter(core.keys().chain(io.keys()).map(String::as_str));
     core.values().for_each(|directory| check(directory, &pure));
     io.values().for_each(|directory| check(directory, &below_server));
-    check("sim", &pure);
+    for (directory, below) in [
+        ("sim/plan", &[][..]),
+        ("sim/checks", &["sim-plan"]),
+        ("sim/trace", &["sim-plan", "sim-checks"]),
+        ("sim", &["sim-plan", "sim-checks", "sim-trace"]),
+    ] {
+        check(directory, &[&pure, below].concat());
+    }
 
     check("core/codec", &[]);
     check("core/raft", &[]);

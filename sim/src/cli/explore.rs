@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::hash::mix;
+use crate::plan::hash::mix;
 use crate::plan::{Case, Profile};
 use crate::trace::Trace;
 use crate::{Options, Report, run_plan};

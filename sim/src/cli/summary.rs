@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::millis;
 use crate::outcome::{Report, Violation};
 use crate::plan::Profile;
+use crate::plan::clock::millis;
 
 /// A seed that failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use super::{Observation, RunningServer, gaps};
 use crate::checks::Ledger;
 use crate::checks::copies::masters;
 use crate::checks::votes::wanted_voters;
-use crate::hash::mix;
+use crate::plan::hash::mix;
 use crate::world::Probe;
 
 /// A description of the first requirement that is not met.

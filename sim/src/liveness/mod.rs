@@ -62,7 +62,7 @@ mod tests {
     /// its decisions with the facts. The names are separated by spaces.
     const USING_NODES: [(&str, &str); 4] = [
         ("liveness", ""),
-        ("checks", "leadership mod"),
+        ("../checks/src", "leadership lib"),
         (
             "world",
             "backups clients console convergence damage deliver engines faults follow_up host \

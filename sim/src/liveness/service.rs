@@ -8,8 +8,8 @@ use quorate_node::{Cause, Condition};
 use quorate_node::{ConfigVersion, LogId};
 
 use super::RunningServer;
-use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
+use crate::plan::clock::MS;
 use crate::plan::{Action, LivenessPlan};
 
 /// The percentage of the judged requests that must succeed.

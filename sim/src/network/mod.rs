@@ -4,46 +4,26 @@
 mod bottlenecks;
 mod datagrams;
 mod links;
-mod partitions;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use links::{CloseNotice, LinkRef, Links, Side, StreamPacket};
-pub(crate) use partitions::{HOSTS_MAX, Partition, Partitions};
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 
 use crate::plan::NetworkPlan;
+use crate::plan::addresses::{address, host_at};
+use crate::plan::clock::MS;
+use crate::plan::partitions::{HOSTS_MAX, Partitions};
+use crate::plan::random::{RngStream, SimRng};
 use crate::queue::Queue;
-use crate::random::{RngStream, SimRng};
 use crate::view::MessageId;
 use crate::world::{ProcessId, SimEvent};
 
-/// The node-to-node port. All addresses are simulated, and no traffic leaves the process.
-pub(crate) const PORT: u16 = 2434;
 /// The port that multicast datagrams come from.
 const MULTICAST_PORT: u16 = 54327;
-/// One millisecond in nanoseconds, the simulator's unit of time.
-pub(crate) const MS: u64 = 1_000_000;
-
-/// The address of a host.
-pub fn address(host: usize) -> SocketAddr {
-    let last = u8::try_from(host + 1).unwrap_or(u8::MAX);
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)), PORT)
-}
-
-/// The host at an address.
-pub(crate) fn host_at(addr: SocketAddr) -> Option<usize> {
-    match addr.ip() {
-        IpAddr::V4(ip) if addr.port() == PORT => match ip.octets() {
-            [10, 0, 0, last] => usize::from(last).checked_sub(1),
-            _ => None,
-        },
-        _ => None,
-    }
-}
 
 /// The simulated network of a run.
 #[derive(Debug)]

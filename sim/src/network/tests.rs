@@ -4,8 +4,9 @@ use bytes::Bytes;
 use quorate_node::NodeId;
 use quorate_node::wire::PacketKind;
 
-use super::{CloseNotice, LinkRef, MS, Network, Partition, StreamPacket, address};
+use super::{CloseNotice, LinkRef, MS, Network, StreamPacket, address};
 use crate::plan::Plan;
+use crate::plan::partitions::Partition;
 use crate::queue::Queue;
 use crate::world::{ProcessId, SimEvent};
 

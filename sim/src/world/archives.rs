@@ -13,8 +13,8 @@ use super::World;
 use crate::checks::{ShardContent, damage};
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::network::address;
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::plan::addresses::address;
 
 impl World {
     /// Checks the archives of a node that stops because its cluster `from` has dissolved.

@@ -9,8 +9,8 @@ use super::clients::PendingRequest;
 use super::sessions::Attempt;
 use crate::checks::OperationIntent;
 use crate::counts::Count;
-use crate::network::MS;
 use crate::outcome::CheckResult;
+use crate::plan::clock::MS;
 
 /// The maximum number of concurrent attempts of one operation.
 const ATTEMPTS_MAX: usize = 4;

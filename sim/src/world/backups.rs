@@ -19,9 +19,9 @@ use super::wall_clocks::WrongClockState;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::{Location, ShardKey, StoredManifests, StoredTimeline};
 use crate::counts::Count;
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
-use crate::random::{RngStream, SimRng};
+use crate::plan::clock::MS;
+use crate::plan::random::{RngStream, SimRng};
 use crate::trace::trace_host;
 
 /// How long a loss may go unreported: this many audit intervals, which a small budget can stretch,

@@ -13,7 +13,7 @@ use quorate_node::sql::{
 
 use super::workload::append;
 use crate::outcome::{CheckResult, ensure};
-use crate::random::SimRng;
+use crate::plan::random::SimRng;
 
 /// Statements in progress on a connection.
 #[derive(Clone, Debug)]

@@ -19,9 +19,9 @@ use crate::checks::ShardKey;
 use crate::checks::copies::WriteAck;
 use crate::checks::workloads::{Operation, RequestRecord, first_integer};
 use crate::counts::Count;
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation};
 use crate::plan::ClientPlan;
+use crate::plan::clock::MS;
 use crate::trace::trace_event;
 use crate::view::{Lane, RequestOutcome, RequestRef, TraceEvent};
 

@@ -5,11 +5,11 @@ use quorate_node::LogId;
 
 use super::{SimEvent, World};
 use crate::checks::Ledger;
-use crate::clock::millis;
 use crate::counts::Count;
 use crate::liveness::{Groups, Observation, RunningServer, healthy, outages};
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::plan::clock::MS;
+use crate::plan::clock::millis;
 use crate::trace::trace_event;
 use crate::view::{EventKind, Lane, TraceEvent};
 

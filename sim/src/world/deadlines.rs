@@ -7,9 +7,9 @@ use quorate_node::sql::{Op, Reply, RequestError};
 
 use super::World;
 use super::clients::PendingRequest;
-use crate::clock::millis;
-use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
+use crate::plan::clock::MS;
+use crate::plan::clock::millis;
 
 /// Allows for late timers and for the interval at which deadlines are checked.
 const LATENESS_MAX: u64 = 500 * MS;

@@ -19,9 +19,9 @@ use super::{ProcessId, SimEvent, World};
 use crate::checks::{Ledger, damage};
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::SwapStep;
+use crate::plan::clock::MS;
 use crate::storage::InjectedFault;
 use crate::trace::trace_host;
 

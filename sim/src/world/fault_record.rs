@@ -9,9 +9,10 @@ use quorate_node::{Command, LogId, NodeId, Soundness};
 use super::World;
 use super::console::Console;
 use crate::checks::ShardKey;
-use crate::clock::millis;
 use crate::disk::{Directory, ShadowLog};
-use crate::network::{HOSTS_MAX, MS};
+use crate::plan::clock::MS;
+use crate::plan::clock::millis;
+use crate::plan::partitions::HOSTS_MAX;
 
 /// How often the faults in force are recorded. Each is also recorded when it begins.
 const SAMPLE_INTERVAL: u64 = 100 * MS;
@@ -213,7 +214,8 @@ impl World {
     /// Three servers and their shard, after a run without faults that has outlasted its start.
     pub(super) fn after_calm_run() -> (Self, ShardKey) {
         let plan = crate::plan::Plan::fault_free(1, 3, 20_000).with_database();
-        let mut world = Self::new(plan, Default::default(), Default::default());
+        let mut world =
+            Self::new(plan, &crate::storage::MemoryTier, Default::default(), Default::default());
         assert!(world.run(super::EVENTS_MAX).is_clean());
         let shard = world.shard_at(0, "db0", "main").expect("the database exists");
         (world, shard)

@@ -15,9 +15,9 @@ use super::outputs::DeferredCheck;
 use super::{Probe, SimEvent, World};
 use crate::checks::{EventNumbers, ListedRows, Mirror, ShardKey};
 use crate::counts::Count;
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::FeedPlan;
+use crate::plan::clock::MS;
 use crate::trace::trace_event;
 use crate::view::{EventKind, Lane, TraceEvent};
 

@@ -16,9 +16,9 @@ use quorate_node::{ClusterId, Command, DatabaseId, LogId, NodeId};
 use super::World;
 use crate::checks::quorum::copies_needed;
 use crate::disk::DirId;
-use crate::network::MS;
 use crate::outcome::CheckResult;
 use crate::plan::Credentials;
+use crate::plan::clock::MS;
 
 impl World {
     /// Sends the next command for each group of hosts that needs one.

@@ -12,8 +12,8 @@ use super::engines::SimEngine;
 use super::files::FileCalls;
 use crate::checks::ReportedConfig;
 use crate::checks::leadership::Leadership;
-use crate::clock::Clock;
 use crate::disk::DirId;
+use crate::plan::clock::Clock;
 use crate::plan::{CrashPoint, HostPlan};
 
 /// A crash that is waiting for its crash point.

@@ -40,7 +40,7 @@ use crate::checks::workloads::{Operation, first_integer};
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::ClientWorkload;
-use crate::random::SimRng;
+use crate::plan::random::SimRng;
 
 /// The number of a client's latest requests that may be sent again.
 const DUPLICABLE_MAX: usize = 3;

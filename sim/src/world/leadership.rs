@@ -11,10 +11,10 @@ use super::clients::IssuedRequest;
 use super::outputs::DeferredCheck;
 use super::{Host, World};
 use crate::checks::leadership::{Leadership, needs_confirmation};
-use crate::clock::millis;
-use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
 use crate::plan::Plan;
+use crate::plan::clock::MS;
+use crate::plan::clock::millis;
 
 /// A leader steps down after one election timeout without a quorum. On slow links, one that has just
 /// woken takes nearly this many, as measured by its own clock.

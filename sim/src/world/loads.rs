@@ -10,9 +10,9 @@ use super::clients::PendingRequest;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::workloads::Operation;
 use crate::counts::Count;
-use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
 use crate::plan::RestoreSource;
+use crate::plan::clock::MS;
 
 const POLL_INTERVAL: u64 = 20 * MS;
 /// The client of every so many imports dies just before the last step.

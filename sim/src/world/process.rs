@@ -15,8 +15,9 @@ use super::{Host, NEVER, ObservedRaftState, PendingCrash, ProcessId, SimEvent, W
 use crate::checks::ReportedConfig;
 use crate::counts::Count;
 use crate::disk::{DirId, ShadowLog};
-use crate::network::{MS, PORT, address};
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::plan::addresses::{PORT, address};
+use crate::plan::clock::MS;
 use crate::plan::{Action, AddressKnowledge, CrashPoint, HostPlan, ScheduledAction, SwapStep};
 use crate::storage::Ending;
 use crate::trace::{trace_event, trace_host};

@@ -17,8 +17,8 @@ use super::{SimEvent, World};
 use crate::checks::Ledger;
 use crate::counts::Count;
 use crate::disk::{DirId, Directory};
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::plan::clock::MS;
 use crate::storage::Ending;
 use crate::trace::trace_host;
 

@@ -21,11 +21,11 @@ use super::fault_record::Trouble;
 use super::host::Host;
 use super::{ProcessId, World};
 use crate::checks::ShardKey;
-use crate::clock::millis;
 use crate::counts::Count;
 use crate::liveness::electability::can_elect;
-use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
+use crate::plan::clock::MS;
+use crate::plan::clock::millis;
 
 /// How long writes may fail without an explanation.
 const UNEXPLAINED_MAX: u64 = 5_000 * MS;

@@ -16,8 +16,8 @@ use super::{ProcessId, SimEvent, World};
 use crate::checks::quorum::is_quorum;
 use crate::counts::Count;
 use crate::disk::DirId;
-use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
+use crate::plan::clock::MS;
 
 /// The interval between periodic measurements.
 const MEASURE_INTERVAL: u64 = 100 * MS;

@@ -25,7 +25,7 @@ use quorate_node::{History, LogId, NodeId, Recovered};
 use super::World;
 use crate::checks::quorum::is_quorum;
 use crate::disk::{DirId, Directory, DirectoryBackup, ShadowLog};
-use crate::network::MS;
+use crate::plan::clock::MS;
 
 /// The time in which a node with an idle disk stores what it has heard: several keepalive intervals.
 const STORE_WITHIN: u64 = 1_500 * MS;
@@ -142,7 +142,7 @@ fn remembers_newer(state: &Recovered, old: &Recovered, lacks_writes: bool) -> bo
 mod tests {
     use super::*;
 
-    use crate::hash::Fingerprint;
+    use crate::fingerprint::Fingerprint;
     use crate::plan::Plan;
     use crate::trace::Trace;
 

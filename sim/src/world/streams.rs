@@ -9,8 +9,10 @@ use quorate_node::{DialError, Input, Node};
 
 use super::{FailoverEvent, ProcessId, SimEvent, World};
 use crate::counts::Count;
-use crate::network::{CloseNotice, LinkRef, MS, Side, StreamPacket, address, host_at};
+use crate::network::{CloseNotice, LinkRef, Side, StreamPacket};
 use crate::outcome::CheckResult;
+use crate::plan::addresses::{address, host_at};
+use crate::plan::clock::MS;
 use crate::trace::trace_host;
 use crate::view::{DeliveryOutcome, Lane, MessageId};
 

@@ -9,8 +9,8 @@ use quorate_node::configuration::{
 use quorate_node::{ClusterVersion, Command, Output, Release, Versions};
 
 use super::World;
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::plan::clock::MS;
 
 const OLD: ClusterVersion = Versions::SUPPORTED.oldest;
 const NEW: ClusterVersion = Versions::SUPPORTED.newest;

@@ -3,9 +3,9 @@
 use quorate_node::WallTime;
 
 use super::World;
-use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
 use crate::plan::Action;
+use crate::plan::clock::MS;
 
 /// The true time at the start of a run, which leaves room for clocks that are behind.
 const EPOCH_MICROS: u64 = 1_800_000_000_000_000;

@@ -6,7 +6,7 @@ use super::World;
 use crate::checks::ShardKey;
 use crate::checks::workloads::{APPENDS, BANK, COUNTERS, GENERATED, LOCKS, Operation, REGISTERS};
 use crate::plan::ClientWorkload;
-use crate::random::SimRng;
+use crate::plan::random::SimRng;
 use crate::storage::Context;
 
 /// The number of bank accounts.

@@ -18,8 +18,8 @@ use crate::checks::workloads::{
     APPENDS, BANK, COUNTERS, Operation, REGISTERS, RequestRecord, ShardProgress, first_integer,
 };
 use crate::counts::Count;
-use crate::network::MS;
 use crate::outcome::{CheckResult, Violation};
+use crate::plan::clock::MS;
 use crate::plan::{AppPlan, AppWorkload};
 use crate::trace::trace_event;
 use crate::view::{Lane, RequestRef, TraceEvent};

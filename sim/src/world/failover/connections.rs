@@ -8,8 +8,9 @@ use quorate_node::client::{ConnectionId, Input, ToClient, ToServer};
 
 use super::{FailoverClients, FailoverEvent};
 use crate::counts::Count;
-use crate::network::{MS, address, host_at};
 use crate::outcome::CheckResult;
+use crate::plan::addresses::{address, host_at};
+use crate::plan::clock::MS;
 use crate::trace::trace_client;
 use crate::view::{DeliveryOutcome, Lane, MessageId};
 use crate::world::{ProcessId, World};
@@ -28,7 +29,7 @@ fn listener_at(address: SocketAddr) -> Option<usize> {
     if address.port() != PORT {
         return None;
     }
-    host_at(SocketAddr::new(address.ip(), crate::network::PORT))
+    host_at(SocketAddr::new(address.ip(), crate::plan::addresses::PORT))
 }
 
 /// A client connection. It exists until both ends know that it has closed.

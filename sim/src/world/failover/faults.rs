@@ -5,9 +5,9 @@
 use quorate_node::sql::ShardId;
 
 use super::FailoverEvent;
-use crate::network::MS;
 use crate::outcome::CheckResult;
 use crate::plan::FailoverPlan;
+use crate::plan::clock::MS;
 use crate::plan::words::{Words, duration};
 use crate::trace::trace_event;
 use crate::view::TraceEvent;

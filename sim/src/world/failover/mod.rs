@@ -28,12 +28,13 @@ use super::{SimEvent, World};
 use crate::checks::OperationIntent;
 use crate::checks::linearizability::RegisterHistories;
 use crate::checks::session_guarantees::{LayoutHistory, SessionGuarantees};
-use crate::clock::Clock;
 use crate::counts::Count;
-use crate::network::{HOSTS_MAX, MS};
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::plan::clock::Clock;
+use crate::plan::clock::MS;
+use crate::plan::partitions::HOSTS_MAX;
+use crate::plan::random::{RngStream, SimRng};
 use crate::plan::{AppPlan, FailoverPlan, Plan};
-use crate::random::{RngStream, SimRng};
 use crate::trace::trace_client;
 use crate::view::MessageId;
 
