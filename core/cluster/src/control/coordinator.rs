@@ -71,9 +71,9 @@
 //! A new coordinator inherits the log and nothing else. It counts each server's silence from its
 //! own election, and each absence from when it has noticed that itself. A change of coordinator can
 //! thus only postpone a removal or the replacement of copies, and frequent changes can postpone
-//! them indefinitely. Any new timer must err in the same direction, and must be reset in
-//! [`CoordinatorState::track_leadership`] and shifted in [`CoordinatorState::discount_pause`].
-//! Waiting requesters get the response that their outcome is unknown, and retry where that is safe.
+//! them indefinitely. Any new timer must err in the same direction. It belongs in [`Tenure`], which
+//! each election replaces, and [`CoordinatorState::discount_pause`] must shift it. Waiting requesters
+//! get the response that their outcome is unknown, and retry where that is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -100,13 +100,9 @@ use crate::{Context, Event, Fitness, Link, Replicas, State, View};
 /// leaves as much time again for proposals.
 const TRANSFER_INTERVAL_ELECTIONS: u32 = 2;
 
-/// Volatile state of the coordinator role.
+/// Observations that hold for one term as coordinator. Each election starts with none.
 #[derive(Default, Debug)]
-pub(crate) struct CoordinatorState {
-    /// The term and time at which this node became a leader with a committed entry of its own term.
-    leader_since: Option<(Term, Time)>,
-    /// The leader and term last reported in an [`Event::Coordinator`].
-    last_reported: Option<(Option<NodeId>, Term)>,
+struct Tenure {
     /// The unapplied proposal about each server. There is at most one, because the configuration
     /// shows the same difference until it is applied, and each run would propose it again.
     proposed: BTreeMap<NodeId, Index>,
@@ -115,6 +111,16 @@ pub(crate) struct CoordinatorState {
     away_since: BTreeMap<NodeId, Time>,
     /// Renames that servers requested in their hello and that were rejected.
     rejected_renames: BTreeSet<(NodeId, String)>,
+}
+
+/// Volatile state of the coordinator role.
+#[derive(Default, Debug)]
+pub(crate) struct CoordinatorState {
+    /// The term and time at which this node became a leader with a committed entry of its own term.
+    leader_since: Option<(Term, Time)>,
+    /// The leader and term last reported in an [`Event::Coordinator`].
+    last_reported: Option<(Option<NodeId>, Term)>,
+    tenure: Tenure,
     /// When the next periodic run is due.
     next: Time,
     /// The earliest time at which an impaired coordinator tries again to transfer its role.
@@ -137,7 +143,7 @@ impl CoordinatorState {
     /// servers. It received nothing meanwhile. Test: `paused_node_removes_no_server`.
     pub(crate) fn discount_pause(&mut self, now: Time, pause: Duration) {
         let since = self.leader_since.iter_mut().map(|(_, since)| since);
-        for at in since.chain(self.away_since.values_mut()) {
+        for at in since.chain(self.tenure.away_since.values_mut()) {
             *at = (*at + pause).min(now);
         }
     }
@@ -151,13 +157,13 @@ impl CoordinatorState {
         self.last_inputs = coordinator_inputs(cx);
         self.next = cx.now + cx.options.timings.heartbeat;
         let applied = cx.raft.map(|raft| raft.applied()).unwrap_or_default();
-        self.proposed.retain(|_, index| *index > applied);
+        self.tenure.proposed.retain(|_, index| *index > applied);
         true
     }
 
     /// Records the entry proposed as a result of [`Self::reconcile_server`].
     pub(super) fn on_proposed(&mut self, node: NodeId, index: Index) {
-        let previous = self.proposed.insert(node, index);
+        let previous = self.tenure.proposed.insert(node, index);
         assert!(previous.is_none(), "two proposals about one server are in flight");
     }
 
@@ -170,7 +176,7 @@ impl CoordinatorState {
         requests: &Requests,
         (node, server): (NodeId, &Server),
     ) -> Option<ConfigCommand> {
-        if self.proposed.contains_key(&node) {
+        if self.tenure.proposed.contains_key(&node) {
             return None;
         }
         let (config, raft, (_, elected_at)) = (cx.cluster_config?, cx.raft?, self.leader_since?);
@@ -190,7 +196,7 @@ impl CoordinatorState {
         let voters = raft.membership().voters();
         let last_heard = |node| detector.last_heard_by(node, &voters);
         if now.since(last_heard(node).unwrap_or(Time::ZERO).max(elected_at)) <= limit {
-            self.away_since.remove(&node);
+            self.tenure.away_since.remove(&node);
             // Being heard keeps a server from being marked away. To be marked online, it must also
             // answer this leader in the log.
             if requests.is_shutting_down(cx, node) || !raft.is_active(now, node) {
@@ -202,7 +208,7 @@ impl CoordinatorState {
         // A static server is only recorded as away. A dynamic one is removed, so that the quorums
         // shrink with the cluster. With a delay it is first recorded as away, and stays if it
         // returns in time. Test: `an_offline_dynamic_server_is_removed_as_configured`.
-        let away_for = now.since(*self.away_since.entry(node).or_insert(now));
+        let away_for = now.since(*self.tenure.away_since.entry(node).or_insert(now));
         let online = server.status == ServerStatus::Online;
         let due = match (server.registration, config.defaults.auto_remove) {
             (Registration::Dynamic, AutoRemove::Immediately) => true,
@@ -237,7 +243,7 @@ impl CoordinatorState {
         cx: &View,
         replicas: &dyn Replicas,
     ) -> Option<ConfigCommand> {
-        let away = self.away_since.iter().filter(|(node, _)| cx.is_server(**node));
+        let away = self.tenure.away_since.iter().filter(|(node, _)| cx.is_server(**node));
         let lost =
             away.filter(|(_, since)| cx.now.since(**since) >= cx.options.timings.replace_after);
         self.placing.next_command(cx, replicas, lost.map(|(node, _)| *node).collect())
@@ -250,7 +256,8 @@ impl CoordinatorState {
         health: &Health,
         (node, server): (NodeId, &Server),
     ) -> Option<ConfigCommand> {
-        let is_open = server.status == ServerStatus::Online && !self.proposed.contains_key(&node);
+        let is_open =
+            server.status == ServerStatus::Online && !self.tenure.proposed.contains_key(&node);
         let impairment =
             is_open.then(|| health.verdict(cx, node)).filter(|it| *it != server.impairment)?;
         sometimes!(impairment.is_some(), ServerImpaired);
@@ -265,7 +272,7 @@ impl CoordinatorState {
         health: &Health,
         (holder, server): (NodeId, &Server),
     ) -> Option<ConfigCommand> {
-        if self.proposed.contains_key(&holder) {
+        if self.tenure.proposed.contains_key(&holder) {
             return None;
         }
         let config = cx.cluster_config?;
@@ -327,7 +334,7 @@ impl CoordinatorState {
     ) -> Option<ConfigCommand> {
         let (name, addresses, incarnation) =
             (&hello.name, hello.addresses.clone(), Some(hello.incarnation));
-        if server.name != *name && !self.rejected_renames.contains(&(node, name.clone())) {
+        if server.name != *name && !self.tenure.rejected_renames.contains(&(node, name.clone())) {
             let join = join_command(node, hello);
             let mut trial = cx.cluster_config.map(Arc::as_ref).cloned();
             if crate::configuration::apply(&mut trial, &join, cx.host_rules).is_ok() {
@@ -335,7 +342,7 @@ impl CoordinatorState {
             }
             // The new name is taken, so the server keeps its old one. This coordinator does not try
             // that name again. Test: `a_new_name_that_is_taken_changes_nothing`.
-            self.rejected_renames.insert((node, name.clone()));
+            self.tenure.rejected_renames.insert((node, name.clone()));
         }
         // Recording each start lets servers that join later detect an outdated copy of the
         // directory.
@@ -377,9 +384,7 @@ impl CoordinatorState {
             requests.retry(cx.now);
             self.leader_since = Some((term, cx.now));
             self.next = cx.now;
-            self.proposed.clear();
-            self.away_since.clear();
-            self.rejected_renames.clear();
+            self.tenure = Tenure::default();
         } else if !established && self.leader_since.is_some() {
             self.leader_since = None;
             self.placing = PlacementScheduler::default();
