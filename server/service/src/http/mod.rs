@@ -201,6 +201,19 @@ pub(crate) fn access_unconfirmed() -> Response {
     )
 }
 
+/// The paths of all routes, for the test of the OpenAPI description. As a unit test, that would
+/// compile every route a second time. `data` is an empty directory.
+pub fn route_paths(data: &std::path::Path) -> io::Result<Vec<String>> {
+    let (handle, _inbox) = quorate_runtime::channel();
+    let (admin, stats) = (AdminToken::load_or_generate(data)?, RequestStats::new(None));
+    let (warnings, rules, defaults) = Default::default();
+    let app = AppState::new(handle, admin, warnings, rules, defaults, stats, None)?;
+    // axum lists a router's paths only in its debug output.
+    let router = format!("{:?}", router(app));
+    let is_route = |text: &&str| text.starts_with('/') && !text.contains("fallback");
+    Ok(router.split('"').filter(is_route).map(str::to_owned).collect())
+}
+
 /// Each group of routes has its own authorization layer, so a new route inherits the requirement
 /// of its group. The fallback is protected too.
 fn router(app: App) -> Router {
