@@ -330,6 +330,15 @@ fn follower_leaves_space_for_the_unwritten_entries_of_other_shards() {
     assert_eq!(space_taken_by_follower(1_000, 500), 0);
 }
 
+/// The WAL may take all but half of the log reserve before those entries are written.
+#[test]
+fn follower_with_room_takes_no_entries_while_a_quarter_of_a_reserve_is_unwritten() {
+    let reserve = DiskSpace { free_bytes: 0, total_bytes: 1 << 20 }.reserve();
+    let spare = usize::try_from(3 * reserve).unwrap();
+    assert!(space_taken_by_follower(spare, reserve / 8) > 0);
+    assert_eq!(space_taken_by_follower(spare, reserve / 4), 0);
+}
+
 #[test]
 fn run_is_rejected_when_the_owner_lacks_disk_space() {
     for midway in [false, true] {
