@@ -378,6 +378,9 @@ fn a_damaged_node_does_not_report_a_missing_owner() {
     world.run(SECOND * 4);
     assert!(world.leads(0, log) && world.shard(4, log).log().leader().is_none());
     assert!(!codes(&world, 4).contains(&"shard_no_owner"));
+    // Its list hides that condition anyway while it has a relay, but its peers get all that it finds.
+    let found = world.probe(4).own_conditions();
+    assert!(found.iter().all(|it| it.kind().code != "shard_no_owner"), "{found:?}");
 }
 
 #[test]
