@@ -363,6 +363,22 @@ fn a_new_shard_without_its_tie_breaker_is_reported() {
     assert_eq!((voters.total, voters.unreachable), (2, vec!["n3".to_owned()]));
 }
 
+/// No server reports the log, and a master that was added later has no vote in it.
+#[test]
+fn a_new_shard_whose_initial_voters_are_down_names_only_those() {
+    let mut world = cluster(7, &Defaults::default());
+    world.run(SECOND);
+    [5, 6].into_iter().for_each(|at| world.kill(at));
+    let rules = DatabaseRules { settings: places(&["n5", "n6"]), shards: BTreeMap::new() };
+    world.call(0, SECOND * 3, Command::Change(create_demo(rules)));
+    world.kill(4);
+    configure(&mut world, 0, places(&["n4", "n5", "n6"]));
+    world.run(SECOND);
+    assert_eq!(world.config(0).shard("demo", MAIN).unwrap().masters().count(), 3);
+    let voters = missing_voters(&world, 0);
+    assert_eq!((voters.total, voters.unreachable), (2, vec!["n5".to_owned(), "n6".to_owned()]));
+}
+
 #[test]
 fn a_damaged_node_does_not_report_a_missing_owner() {
     let mut world = healthy(5, &places(&["n0", "n1", "n2", "n3", "n4"]));
