@@ -423,7 +423,7 @@ pub(crate) fn planned_log_change(
     // A server counts as active for a while after it has stopped. If it were given a decisive vote
     // then, the log would lose its quorum, so it must also be connected. Only the tie-breaker gets
     // that time to reconnect, so that a reset connection does not move its role.
-    // Test: `tie_breaker_does_not_move_to_a_server_that_has_just_stopped`.
+    // Test: `tie_breaker_does_not_move_to_a_server_that_stops_after_storing_the_announcement`.
     let is_available = |node: NodeId| {
         let is_tie_breaker = membership.incoming.tie_breaker == Some(node);
         node == cx.id()

@@ -162,6 +162,30 @@ fn tie_breaker_does_not_move_to_a_server_that_has_just_stopped() {
 }
 
 #[test]
+fn tie_breaker_does_not_move_to_a_server_that_stops_after_storing_the_announcement() {
+    let mut world = cluster(6, &Defaults::default());
+    world.run(SECOND);
+    let leader = coordinator(&world, 0);
+    let chosen = (leader + 1) % 6;
+    let id = world.id(chosen);
+    let choose = ConfigCommand::SetTieBreakers(vec![format!("n{chosen}")]);
+    world.command(leader, Command::Change(Box::new(choose)));
+    world.wait(SECOND, |w| w.config_log(leader).membership().announced.is_some());
+    // The announcement waits for the other voters, for less than an election timeout.
+    (2..6).for_each(|offset| world[(leader + offset) % 6].sync_latency = SECOND / 20);
+    let announcement = world.config_log(leader).membership_index();
+    world.wait(SECOND, |w| w.config_log(leader).matched(id) >= Some(announcement));
+    let announced = world.config_log(leader).membership().announced.as_ref();
+    assert_eq!(announced.and_then(|it| it.tie_breaker), Some(id));
+
+    world.kill(chosen);
+    let has_moved = |w: &World| w.config_log(leader).membership().incoming.tie_breaker == Some(id);
+    assert!(!world.until(SECOND * 2, has_moved), "{world:?}");
+    world.start(chosen);
+    world.wait(SECOND * 5, has_moved);
+}
+
+#[test]
 fn two_stopping_servers_do_not_pass_leadership_back_and_forth() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
