@@ -558,6 +558,37 @@ fn owner_that_keeps_losing_its_shard_in_brief_outages_is_impaired() {
 }
 
 #[test]
+fn takeover_is_put_down_to_silence_although_a_packet_followed_the_last_heartbeat() {
+    let Timings { heartbeat, election_min, .. } = Timings::default();
+    let mut quick_elections = 0;
+    // Each run draws other election timeouts.
+    for writes in 0..6 {
+        let (mut world, log, lost, _) = settled();
+        let others = [1, 2].map(|offset| (lost + offset) % 3);
+        insert_keys(&mut world, lost, 0..writes);
+        world.run(SECOND);
+        // The last packets arrive just before the next heartbeat is due.
+        world.run(world.now.after_multiple(heartbeat).since(world.now) + heartbeat - STEP);
+        world.partition(&[lost], &others);
+        for at in others {
+            let link = world.link_between(at, lost).unwrap();
+            let bytes = encode_packet(&Packet::Conditions(Vec::new())).into();
+            world.input(at, ClusterInput::Packet { link, bytes }.into());
+            world[at].events.clear();
+        }
+        let last_heard = world.now;
+        world.wait(SECOND * 2, |w| others.iter().any(|at| w.leads(*at, log)));
+        quick_elections += usize::from(world.now.since(last_heard) < election_min);
+        let takeover = others.iter().flat_map(|at| &world[*at].events).find_map(|it| match it {
+            Event::Owner { takeover, .. } => *takeover,
+            _ => None,
+        });
+        assert_eq!(takeover, Some((world.id(lost), TakeoverReason::Silent)), "{writes} writes");
+    }
+    assert!(quick_elections > 0, "the owner was always silent for a whole election timeout");
+}
+
+#[test]
 fn follower_with_a_hung_disk_stops_taking_entries() {
     let (mut world, _, owner, hung) = settled();
     world[hung].sync_latency = HUNG;
