@@ -706,6 +706,8 @@ fn server_that_restarts_behind_a_partition_sends_its_clients_away() {
     world.partition(&[0], &[1, 2]);
     world.restart(0);
     world.wait(SECOND / 10, is_avoided);
+    // That must last once it begins to measure its peers, although it has no probe to wait for.
+    assert!(!world.until(SECOND * 3, |w| !is_avoided(w)), "{world:?}");
     world.heal();
     world.wait(SECOND * 10, |w| !is_avoided(w));
 }
