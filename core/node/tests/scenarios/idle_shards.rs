@@ -310,6 +310,8 @@ fn isolated_owner_gives_up_the_shards_that_wait_to_wake() {
     world.partition(&[0], &[1, 2]);
     world.run(SECOND * 18 / 10);
     assert_eq!(served_as_owner(&world), 0);
+    // Its leases would have expired even if it had not stepped down.
+    assert_eq!(world.node(0).shards().filter(|(_, it)| it.log().is_leader()).count(), 0);
     assert!(world.node(0).shards().any(|(log, _)| world.probe(0).is_waiting(log)));
     // The partition has dropped packets, which a real link does only by closing.
     world.wait(SECOND * 5, |w| w.probe(0).cluster().view().links.all.is_empty());
