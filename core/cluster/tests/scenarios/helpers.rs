@@ -64,6 +64,19 @@ impl World {
         self[at].stopped.clone().unwrap()
     }
 
+    /// Runs a command and returns its reply, which must arrive within `limit`.
+    #[track_caller]
+    pub(crate) fn call(
+        &mut self,
+        at: usize,
+        limit: Duration,
+        command: Command,
+    ) -> Result<ConfigVersion, CommandError> {
+        let id = self.command(at, command);
+        self.wait(limit, |w| w[at].replies.contains_key(&id));
+        self[at].replies[&id].clone()
+    }
+
     pub(crate) fn config(&self, at: usize) -> &Arc<Configuration> {
         self.node(at).configuration().unwrap()
     }
@@ -90,6 +103,16 @@ pub(crate) fn with_replica(name: &str) -> Defaults {
 
 pub(crate) fn remove(name: &str) -> Command {
     Command::ChangeServer { server: name.to_owned(), change: OperatorChange::Remove }
+}
+
+/// The command that creates a database with the default rules. No server opens its shard.
+pub(crate) fn create(name: &str) -> Command {
+    let (name, id, rules) = (name.to_owned(), DatabaseId(1), Box::default());
+    Command::Change(Box::new(ConfigCommand::CreateDatabase { name, id, rules }))
+}
+
+pub(crate) fn drop_database(name: &str) -> Command {
+    Command::Change(Box::new(ConfigCommand::DropDatabase { name: name.to_owned() }))
 }
 
 /// Runs for `rounds` quarters of a second, restarting dissolved nodes after each.

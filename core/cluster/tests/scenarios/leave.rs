@@ -206,3 +206,48 @@ fn dynamic_server_has_not_left_while_it_is_the_only_voter() {
     world.kill(successor);
     assert_eq!(world.await_stop(SECOND * 12, 0), StopReason::LeftUnacknowledged);
 }
+
+#[test]
+fn reply_to_a_leaving_sender_has_the_version_with_its_change() {
+    let mut world = cluster(4, &dynamic());
+    let leader = coordinator(&world, 0);
+    let (leaver, third) = ((leader + 1) % 4, (leader + 2) % 4);
+    // The server is removed, creates a database and stops, all at once. The database is dropped
+    // right after.
+    world.command(leader, remove(&format!("n{leaver}")));
+    let created = world.command(leaver, create("brief"));
+    world.stop(leaver);
+    world.wait(SECOND, |w| w.config(leader).databases.contains_key("brief"));
+    let dropped = world.command(leader, drop_database("brief"));
+    world.run(SECOND * 3);
+    assert!(succeeded(&world, leader, dropped));
+    let Ok(version) = world[leaver].replies[&created] else {
+        panic!("{:?}", world[leaver].replies)
+    };
+    let replied = world[third].events.iter().find_map(|event| match event {
+        Event::Configuration(config) if config.version == version => Some(config),
+        _ => None,
+    });
+    assert!(replied.is_some_and(|d| d.databases.contains_key("brief")), "{version} {replied:?}");
+}
+
+#[test]
+fn removed_server_that_stops_while_joining_waits_for_the_configuration_log() {
+    let mut world = cluster(2, &Defaults::default());
+    world.run(SECOND * 3);
+    let id = world.id(0);
+    assert_eq!(world.config_log(0).membership().incoming.tie_breaker, Some(id));
+    (0..2).for_each(|at| world[at].sync_latency = Duration::from_millis(5));
+    world.command(0, remove("n0"));
+    world.wait(SECOND * 3, |w| !w.config(0).servers.contains_key(&id));
+    world.kill(1);
+    world.run(SECOND);
+    world.restart(0);
+    world.wait(SECOND * 3, |w| w.node(0).state() == State::Joining);
+    world.stop(0);
+    world.run(SECOND);
+    world.start(1);
+    assert_eq!(world.await_stop(SECOND * 12, 0), StopReason::Left);
+    world.wait(SECOND * 5, |w| w.config_log(1).is_leader());
+    assert!(!world.config_log(1).membership().is_voter(id));
+}

@@ -535,3 +535,25 @@ fn command_given_during_an_election_does_not_wait_for_the_next_poll() {
     world.run(world[0].config.timings.retry / 10);
     assert!(succeeded(&world, 0, id));
 }
+
+#[test]
+fn expect_rejects_the_first_database_until_enough_servers_joined() {
+    let mut world = cluster(2, &Defaults { expect: 3, ..Defaults::default() });
+    let id = world.command(0, create("demo"));
+    world.run(SECOND);
+    let refused = Err(CommandError::Refused(Rejection::ExpectNotMet { expected: 3, present: 2 }));
+    assert_eq!(world[0].replies.get(&id), Some(&refused));
+    world.launch("n2", Defaults::default());
+    world.converge(SECOND * 3, &[0, 1, 2]);
+    let id = world.command(0, create("demo"));
+    world.run(SECOND);
+    assert!(succeeded(&world, 0, id));
+}
+
+#[test]
+fn expect_does_not_apply_again_after_the_only_database_is_dropped() {
+    let mut world = cluster(3, &Defaults { expect: 3, ..Defaults::default() });
+    for command in [create("demo"), drop_database("demo"), remove("n2"), create("demo")] {
+        assert_matches!(world.call(0, SECOND * 5, command), Ok(_));
+    }
+}

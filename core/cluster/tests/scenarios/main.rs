@@ -1,4 +1,4 @@
-//! Scenarios with whole clusters that hold no databases.
+//! Scenarios with whole clusters that host nothing. Their databases exist only in the configuration.
 
 /// Asserts that a value matches a pattern, and prints the value if it does not.
 macro_rules! assert_matches {

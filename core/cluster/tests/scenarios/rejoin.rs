@@ -266,3 +266,31 @@ fn configuration_is_current_only_once_it_has_the_changes_that_the_node_missed() 
         assert!(earlier.any(has_secret), "{:?}", world[away].events);
     }
 }
+
+#[test]
+fn dynamic_cluster_recovers_from_a_simultaneous_crash_in_any_order() {
+    for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
+        let mut world = cluster(3, &dynamic());
+        (0..3).for_each(|n| world.kill(n));
+        for number in order {
+            world.start(number);
+            world.run(SECOND);
+        }
+        assert!(world.until(SECOND * 10, |w| w.has_converged(&[0, 1, 2])), "{order:?}: {world:?}");
+    }
+}
+
+#[test]
+fn snapshot_that_lacks_only_a_change_of_the_configuration_stops() {
+    for a in 0..3 {
+        let mut world = cluster(3, &Defaults::default());
+        world.run(SECOND);
+        let image = world[a].disk.clone();
+        world.call(a, SECOND * 3, create("other")).unwrap();
+        world.run(SECOND * 2);
+        (0..3).for_each(|n| world.crash(n, 0));
+        world[a].disk = image;
+        (0..3).for_each(|n| world.start(n));
+        assert_matches!(world.await_stop(SECOND * 10, a), StopReason::StaleDisk(_));
+    }
+}

@@ -11,27 +11,6 @@ fn configs(world: &World, at: usize) -> impl DoubleEndedIterator<Item = &Arc<Con
     })
 }
 
-#[test]
-fn reply_to_a_leaving_sender_has_the_version_with_its_change() {
-    let mut world = cluster(4, &dynamic());
-    let leader = coordinator(&world, 0);
-    let (leaver, third) = ((leader + 1) % 4, (leader + 2) % 4);
-    // The server is removed, creates a database and stops, all at once. The database is dropped
-    // right after.
-    world.command(leader, remove(&format!("n{leaver}")));
-    let created = world.command(leaver, create("brief"));
-    world.stop(leaver);
-    world.wait(SECOND, |w| w.config(leader).databases.contains_key("brief"));
-    let dropped = world.command(leader, Command::Change(drop_database("brief")));
-    world.run(SECOND * 3);
-    assert!(matches!(world[leader].replies[&dropped], CommandReply::Done { .. }));
-    let CommandReply::Done { version } = world[leaver].replies[&created] else {
-        panic!("{:?}", world[leaver].replies)
-    };
-    let replied = configs(&world, third).find(|config| config.version == version);
-    assert!(replied.is_some_and(|d| d.databases.contains_key("brief")), "{version} {replied:?}");
-}
-
 /// Two servers with two databases. Each server is the tie-breaker of one.
 fn two_with_databases(defaults: &Defaults) -> World {
     let settings = Settings { write_quorum: QuorumRule::Count(1), ..Settings::default() };
@@ -174,28 +153,6 @@ fn two_servers_stopping_together_leave_the_last_with_a_quorum() {
 }
 
 /// Regression for seed 77520566. The server has been recorded as away, and only waits for its shards.
-#[test]
-fn removed_server_that_stops_while_joining_waits_for_the_configuration_log() {
-    // No shard holds it up.
-    let mut world = with_database(2, &Defaults::default(), &places(&["n1"]));
-    world.run(SECOND * 3);
-    let id = world.id(0);
-    assert_eq!(world.config_log(0).membership().incoming.tie_breaker, Some(id));
-    (0..2).for_each(|at| world[at].sync_latency = Duration::from_millis(5));
-    world.command(0, remove("n0"));
-    world.wait(SECOND * 3, |w| !w.config(0).servers.contains_key(&id));
-    world.kill(1);
-    world.run(SECOND);
-    world.restart(0);
-    world.wait(SECOND * 3, |w| w.status(0).state == State::Joining);
-    world.stop(0);
-    world.run(SECOND);
-    world.start(1);
-    assert_eq!(world.await_stop(SECOND * 12, 0), StopReason::Left);
-    world.wait(SECOND * 5, |w| w.config_log(1).is_leader());
-    assert!(!world.config_log(1).membership().is_voter(id));
-}
-
 #[test]
 fn server_that_is_removed_while_it_stops_waits_for_the_configuration_log() {
     let mut world = two_with_databases(&Defaults::default());

@@ -121,21 +121,6 @@ fn snapshot_that_is_restored_in_place_stops() {
 }
 
 #[test]
-fn snapshot_that_lacks_only_a_change_of_the_configuration_stops() {
-    for a in 0..3 {
-        let mut world = cluster(3, &Defaults::default());
-        world.run(SECOND);
-        let image = snapshot(&world, a);
-        world.call(a, SECOND * 3, create("other"));
-        world.run(SECOND * 2);
-        (0..3).for_each(|n| world.crash(n, 0));
-        (world[a].disk, world[a].files) = image;
-        (0..3).for_each(|n| world.start(n));
-        await_stale(&mut world, a);
-    }
-}
-
-#[test]
 fn server_without_a_link_to_the_original_goes_by_what_the_others_report() {
     for (is_owner, count) in [(true, 20), (true, 25), (false, 20)] {
         let (mut world, _, [a, b, c]) = servers(is_owner);

@@ -188,3 +188,9 @@ fn the_replacement_of_a_lost_disk_does_not_wait_for_a_shard_that_has_lost_its_qu
         assert!(!super::space::has_condition(&world, node, "copy_catching_up"));
     }
 }
+
+#[test]
+fn status_counts_the_servers_that_expect_still_awaits() {
+    let world = cluster(2, &Defaults { expect: 3, ..Defaults::default() });
+    assert_eq!(world.status(0).expect, Some((1, 3)));
+}
