@@ -240,5 +240,11 @@ fn former_copy_explains_an_outage_to_a_server_that_has_missed_the_move() {
     (2..5).for_each(|at| world.kill(at));
     world.start(0);
     world.run(SECOND * 8);
-    assert!(has_shard_outage(&world, 0), "{:?}", world.node(0).conditions());
+    let conditions = world.node(0).conditions();
+    assert!(has_shard_outage(&world, 0), "{conditions:?}");
+    let missing = conditions.iter().find_map(|condition| match &condition.cause {
+        Cause::ShardNoQuorum { voters } => Some(voters.unreachable.clone()),
+        _ => None,
+    });
+    assert_eq!(missing.unwrap_or_default(), ["n2", "n3"], "{conditions:?}");
 }
