@@ -420,5 +420,7 @@ fn idle_shard_learns_that_its_disk_has_room_again() {
     world.run(SECOND * 3);
     assert!(world.shard(0, log).is_idle() && has_condition(&world, 0, "shard_out_of_space"));
     world[0].small_disk = Some(SmallDisk::default());
+    let touches = world.probe(0).touches();
     world.wait(SECOND * 2, |w| !has_condition(w, 0, "shard_out_of_space"));
+    assert_eq!(world.probe(0).touches(), touches, "it learned that only when it woke");
 }
