@@ -223,7 +223,8 @@ fn damaged_node_does_not_deny_a_newer_database() {
 
 #[test]
 fn sleeping_shard_vouches_for_a_damaged_node_that_has_no_copy_of_it() {
-    let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1"]));
+    // With two voters, the owner is the tie-breaker and confirms every round alone.
+    let mut world = with_database(4, &Defaults::default(), &places(&["n0", "n1", "n3"]));
     let log = log(&world, 0, "demo");
     world.kill(2);
     corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
