@@ -1,5 +1,8 @@
 //! Size limits of the configuration, which must always fit in one packet.
 
+// Lets Clippy treat the helpers as test code, which may unwrap.
+#![cfg(test)]
+
 #[allow(dead_code, reason = "the unit tests use the rest")]
 #[path = "../src/fixture/commands.rs"]
 mod commands;

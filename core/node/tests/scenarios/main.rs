@@ -1,5 +1,8 @@
 //! Tests of complete nodes in a deterministic, fault-free environment.
 
+// Lets Clippy treat the helpers as test code, which may unwrap.
+#![cfg(test)]
+
 /// Asserts that a value matches a pattern, and prints the value if it does not.
 macro_rules! assert_matches {
     ($value:expr, $($pattern:tt)+) => {
