@@ -287,7 +287,7 @@ fn writes_succeed_while_a_quorum_has_room() {
     let plans = [5, 6, 7].map(|seed| Plan::fault_free(seed, 3, 60_000).with_database());
     let unlimited = plans.clone().map(|plan| run_plan(plan, Options::default()).0);
     let done_unlimited: u64 = unlimited.iter().map(|report| report.counts["requests-done"]).sum();
-    for host in 0..3 {
+    let fill_disk_of = |host| {
         let mut done = 0;
         for mut plan in plans.clone() {
             let take = Action::TakeSpace { host, leaves: 15, lasts: 60_000_000_000 };
@@ -302,7 +302,13 @@ fn writes_succeed_while_a_quorum_has_room() {
             done += count("requests-done");
         }
         assert!(done > done_unlimited * 8 / 10, "host {host}: {done} of {done_unlimited}");
-    }
+    };
+    // This is the longest test, and would otherwise end long after the others.
+    std::thread::scope(|scope| {
+        for host in 0..3 {
+            scope.spawn(move || fill_disk_of(host));
+        }
+    });
 }
 
 /// A follower returns to a disk with `leaves` sixteenths of the log reserve, and has missed three

@@ -167,6 +167,24 @@ fn a_node_leaves_the_process_to_its_host() {
     }
 }
 
+/// Running rustdoc on a crate takes time even if it has no example, so those crates turn it off.
+#[test]
+fn every_example_in_a_doc_comment_is_tested() {
+    let fence = regex_lite::Regex::new(r"^ *//[/!] ```(.*)").unwrap();
+    for manifest in files(Path::new(ROOT), "Cargo.toml") {
+        if !fs::read_to_string(&manifest).unwrap().contains("doctest = false") {
+            continue;
+        }
+        for path in files(&manifest.with_file_name("src"), ".rs") {
+            let text = fs::read_to_string(&path).unwrap();
+            let fences =
+                text.lines().filter(|it| it.contains("```")).filter_map(|it| fence.captures(it));
+            let has_example = fences.step_by(2).any(|it| ["", "rust", "no_run"].contains(&&it[1]));
+            assert!(!has_example, "{} has an example that no test runs", path.display());
+        }
+    }
+}
+
 /// On macOS, `fsync` leaves the data in the drive's cache. `File::sync_all` and `File::sync_data` flush it.
 #[test]
 fn every_sync_flushes_the_drive_on_macos() {

@@ -178,9 +178,12 @@ fn changing_a_user_leaves_the_others_unchanged() {
 #[test]
 fn user_and_token_counts_are_limited() {
     let mut state = Some(cluster(&["n1"]));
-    for number in 0..HostState::USERS_MAX {
-        apply(&mut state, &add(&format!("u{number}"), Admin)).unwrap();
-    }
+    apply(&mut state, &add("u0", Admin)).unwrap();
+    edit(state.as_mut().unwrap(), |state| {
+        let user = state.users["u0"].clone();
+        state.users.extend((2..HostState::USERS_MAX).map(|n| (format!("u{n}"), user.clone())));
+    });
+    apply(&mut state, &add("u1", Admin)).unwrap();
     let full = state.unwrap();
     let max = HostState::USERS_MAX;
     assert_eq!(refused(&full, &add("more", Reader)), HostRejection::TooManyUsers { max });

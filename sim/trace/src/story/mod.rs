@@ -35,7 +35,7 @@ pub enum Topic {
     Election,
     /// A copy that is synced or changes its status.
     Copy,
-    /// What clients experience.
+    /// A client's request or connection.
     Client,
 }
 
