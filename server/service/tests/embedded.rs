@@ -98,7 +98,7 @@ async fn unusable_settings_are_refused_by_name() {
     let root = TempDir::new().unwrap();
     let data = root.path().join("data");
     let mut kept = Settings::standalone();
-    kept.data = data.clone();
+    kept.data = Some(data.clone());
     let node = in_time(Node::start(kept)).await.unwrap();
     let locked = Node::start(member(&data, root.path())).await.err();
     assert!(matches!(locked, Some(Error::Storage(_))), "{locked:?}");
@@ -113,7 +113,8 @@ async fn unusable_settings_are_refused_by_name() {
             other => panic!("{:?}", other.err()),
         }
     };
-    assert!(refusal(&|it| it.data = data.clone()).await.contains("belongs to a node"));
+    assert!(refusal(&|it| it.data = Some(data.clone())).await.contains("belongs to a node"));
+    assert!(refusal(&|it| it.data = Some("".into())).await.contains("--data is empty"));
     assert!(refusal(&|it| it.join = vec!["127.0.0.1".to_owned()]).await.contains("--join"));
     assert!(refusal(&|it| it.max_result_size = 0).await.contains("--max-result-size"));
     assert!(refusal(&|it| it.sql_memory = Some(100)).await.contains("whole process"));

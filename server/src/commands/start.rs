@@ -50,7 +50,7 @@ pub(crate) struct Start {
 
 /// Starts a node and returns when it has stopped.
 pub(crate) fn run(args: &Start, cli: &clap::Command) -> Result<(), Failure> {
-    switch_to_owner(&args.settings.data)?;
+    args.settings.data_dir().map(switch_to_owner).transpose()?;
     if let Some(parent) = args.ends_with {
         exit_with_parent(parent)?;
     }

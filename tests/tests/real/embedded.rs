@@ -86,3 +86,19 @@ fn standalone_node_leaves_the_users_own_alone_and_removes_its_data() {
     assert_eq!(temporary.read_dir().expect("a directory").count(), 0);
     own(&["sql", "demo", "CREATE TABLE t (a)"]).assert(0, &[]);
 }
+
+#[test]
+fn standalone_node_keeps_a_directory_that_has_the_default_name() {
+    let lab = Lab::loopback();
+    let (directory, log) = (lab.path("project"), lab.path("log"));
+    std::fs::create_dir(&directory).expect("a directory");
+    let mut command = lab.command(1, &["start", "--standalone", "--data", "./quorate-data"]);
+    let mut node = Process::spawn_logged(command.current_dir(&directory), &log);
+    eventually("the URLs are printed", SETTLE_TIMEOUT, || {
+        let text = std::fs::read_to_string(&log).unwrap_or_default();
+        if text.contains("?authToken=") { Ok(()) } else { Err(text) }
+    });
+    node.signal(Signal::TERM);
+    assert!(node.await_exit(SETTLE_TIMEOUT).success());
+    assert!(directory.join("quorate-data/FORMAT").exists());
+}

@@ -142,7 +142,7 @@ async fn node(
     let mut config = setup::prepare(args)?;
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
     config.advertise.resolve(config.loopback_default).await?;
-    let dir = directory::lock(&args.data)?;
+    let dir = directory::lock(args.data_dir().expect("a temporary directory has been created"))?;
     let data = dir.path().to_owned();
     replaced::check(&data, &config.node.group)?;
     let saved = SavedPorts::read(&data);

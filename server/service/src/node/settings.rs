@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
@@ -34,11 +34,12 @@ const COPY_RATES: RangeInclusive<u64> = 1..=1_000_000;
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct Settings {
-    /// Data directory, created if missing. If root starts the node on another user's directory, the
-    /// node switches to that user, who must be able to read the files named by the other flags
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    /// Data directory, created if missing. If root runs `quorate start` on another user's directory, it
+    /// switches to that user, who must be able to read the files named by the other flags [default:
+    /// ./quorate-data, or a temporary directory with --standalone]
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     #[arg(help_heading = "Cluster")]
-    pub data: PathBuf,
+    pub data: Option<PathBuf>,
     /// Server name, unique in the cluster [default: the previous name, or the host name; generated
     /// on loopback or a port other than 2434]
     #[arg(long, env = "QUORATE_NAME")]
@@ -176,20 +177,32 @@ impl Settings {
     /// The defaults of `quorate start`, with the data directory `data`. No variable is read.
     #[must_use]
     pub fn new(data: impl Into<PathBuf>) -> Self {
-        let command = Self::augment_args(clap::Command::new("")).mut_args(|arg| arg.env(None));
-        let defaults =
-            Self::from_arg_matches(&command.no_binary_name(true).get_matches_from([""; 0]));
-        Self { data: data.into(), ..defaults.expect("every setting has a default") }
+        Self { data: Some(data.into()), ..Self::defaults() }
     }
 
     /// The settings of a throwaway node, as with `quorate start --standalone`.
     #[must_use]
     pub fn standalone() -> Self {
-        Self { standalone: true, ..Self::new(DATA_DEFAULT) }
+        Self { standalone: true, ..Self::defaults() }
+    }
+
+    fn defaults() -> Self {
+        let command = Self::augment_args(clap::Command::new("")).mut_args(|arg| arg.env(None));
+        let matches = command.no_binary_name(true).get_matches_from([""; 0]);
+        Self::from_arg_matches(&matches).expect("every setting has a default")
+    }
+
+    /// The data directory, or `None` if the node gets a temporary one.
+    #[must_use]
+    pub fn data_dir(&self) -> Option<&Path> {
+        self.data.as_deref().or((!self.standalone).then_some(Path::new(DATA_DEFAULT)))
     }
 
     /// Checks what the parser checks for flags, because a program sets the fields directly.
     pub(super) fn check(&self) -> Result<(), Error> {
+        if self.data.as_deref() == Some(Path::new("")) {
+            return Err(Error::settings("--data is empty; name a directory"));
+        }
         Error::unless_within("--sql-memory", self.sql_memory, SQL_MEMORY_MIN..=u32::MAX)?;
         Error::unless_within("--max-result-size", Some(self.max_result_size), MEGABYTES)?;
         Error::unless_within("--max-transaction-size", self.max_transaction_size, MEGABYTES)?;

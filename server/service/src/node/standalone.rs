@@ -1,14 +1,13 @@
 //! A throwaway node for tests, which can neither join another node nor be joined.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
 use std::time::Duration;
 
 use quorate_config::Secret;
 use quorate_log_store::is_data_dir;
 use tempfile::TempDir;
 
-use super::{DATA_DEFAULT, Settings};
+use super::Settings;
 use crate::Error;
 use crate::auth::admin_token::random_hex;
 use crate::listener::Listen;
@@ -30,19 +29,19 @@ pub(super) fn isolate(settings: &mut Settings) -> Result<Option<TempDir>, Error>
     settings.http.get_or_insert(Listen::Port(0));
     settings.client.get_or_insert(Listen::Port(0));
     settings.timeouts.client.shutdown_delay.get_or_insert(Duration::ZERO);
-    if settings.data == Path::new(DATA_DEFAULT) {
+    let Some(data) = &settings.data else {
         let directory = TempDir::with_prefix("quorate-").map_err(|error| {
             Error::Storage(format!("cannot create a temporary data directory: {error}"))
         })?;
-        settings.data = directory.path().to_owned();
+        settings.data = Some(directory.path().to_owned());
         return Ok(Some(directory));
-    }
+    };
     // It may be a real node's, which a test must not write to.
-    if is_data_dir(&settings.data) {
+    if is_data_dir(data) {
         return Err(Error::Settings(format!(
             "--standalone needs a new data directory, but {} belongs to a node. Name another with \
              --data, or omit --data and QUORATE_DATA to get a temporary one",
-            settings.data.display()
+            data.display()
         )));
     }
     Ok(None)
