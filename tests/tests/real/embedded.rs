@@ -102,3 +102,14 @@ fn standalone_node_keeps_a_directory_that_has_the_default_name() {
     assert!(node.await_exit(SETTLE_TIMEOUT).success());
     assert!(directory.join("quorate-data/FORMAT").exists());
 }
+
+#[test]
+fn program_run_by_root_leaves_another_users_directory_alone() {
+    let lab = Lab::loopback();
+    let data = lab.path("data");
+    std::fs::create_dir(&data).expect("a directory");
+    std::os::unix::fs::chown(&data, Some(65534), Some(65534)).expect("the test runs as root");
+    lab.run_program(1, &example("guestbook"), &[&lab.path_string("data")])
+        .assert(1, &["is owned by user 65534"]);
+    assert_eq!(data.read_dir().expect("a directory").count(), 0);
+}

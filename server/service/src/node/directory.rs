@@ -1,6 +1,7 @@
 //! Checks and locks the data directory.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use quorate_log_store::DataDir;
@@ -33,10 +34,25 @@ const ALLOWED_ENTRIES: [&str; 17] = [
 ///
 /// # Errors
 /// [`Error::Storage`] if it is locked or unusable; [`Error::Settings`] if it contains unrelated
-/// files.
+/// files, or if root would write to another user's directory.
 pub(super) fn lock(data: &Path) -> Result<DataDir, Error> {
+    refuse_other_owner(data)?;
     refuse_foreign(data)?;
     DataDir::lock(data).map_err(|error| Error::Storage(error.to_string()))
+}
+
+/// Root would create files that the owner cannot open, and would follow symlinks that the owner
+/// controls. `quorate start` has switched to the owner by now, which a library must not do.
+fn refuse_other_owner(data: &Path) -> Result<(), Error> {
+    match data.metadata().map(|metadata| metadata.uid()) {
+        Ok(owner) if owner != 0 && rustix::process::geteuid().is_root() => {
+            let data = data.display();
+            Err(Error::Settings(format!(
+                "{data} is owned by user {owner}; run the program as that user, not as root"
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Rejects an uninitialized directory that contains unrelated files, since it was probably
