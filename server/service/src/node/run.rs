@@ -72,7 +72,6 @@ pub(super) fn run(
     let mut settings = settings.clone();
     settings.check()?;
     let directory = if settings.standalone { standalone::isolate(&mut settings)? } else { None };
-    set_process_limits(&settings)?;
     let progress = &watch::Sender::new(Progress::Starting);
     let temporary = directory.as_ref().map(|it| it.path().to_owned());
     let result = on_runtimes(&settings, Embedder { prepared, progress, temporary });
@@ -150,6 +149,9 @@ async fn node(
     let http_listener = listener::bind(&listener::HTTP, args.http.as_ref(), saved.http).await?;
     let client_listener =
         listener::bind(&listener::CLIENTS, args.client.as_ref(), saved.client).await?;
+    // This comes last, so that a node that fails to start does not bind the process to its values.
+    set_process_limits(args)?;
+    config.node.request_memory = crate::admission::budget().clone();
     let (handle, inbox) = runtime::channel();
     let info_file = Arc::new(NodeInfoFile::new(&data));
 

@@ -115,7 +115,8 @@ pub(super) fn prepare(args: &Settings) -> Result<StartupConfig, Error> {
             transaction_bytes_max,
             ..args.timeouts.shard_limits()
         })),
-        request_memory: crate::admission::budget().clone(),
+        // A placeholder until the limits of the process are set.
+        request_memory: Default::default(),
         sqlite_version: quorate_sqlite::sqlite_version(),
         backup: backup_settings,
         backup_recipients: args.backup.recipients()?,
