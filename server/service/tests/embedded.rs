@@ -116,10 +116,12 @@ async fn unusable_settings_are_refused_by_name() {
     assert!(refusal(&|it| it.data = Some(data.clone())).await.contains("belongs to a node"));
     assert!(refusal(&|it| it.data = Some("".into())).await.contains("--data is empty"));
     assert!(refusal(&|it| it.join = vec!["127.0.0.1".to_owned()]).await.contains("--join"));
+    assert!(refusal(&|it| it.default_database = Some("a/b".into())).await.contains("a/b"));
     assert!(refusal(&|it| it.max_result_size = 0).await.contains("--max-result-size"));
     assert!(refusal(&|it| it.sql_memory = Some(100)).await.contains("whole process"));
     assert!(refusal(&|it| it.tls_key = Some("key".into())).await.contains("--tls-cert"));
     let zero = refusal(&|it| it.timeouts.statement_timeout = Some(Duration::ZERO)).await;
     assert!(zero.contains("--statement-timeout"));
     in_time(node.stop()).await.unwrap();
+    assert!(node.client("test").await.is_err_and(|it| it.to_string().contains("has stopped")));
 }

@@ -80,7 +80,7 @@ fn standalone_node_leaves_the_users_own_alone_and_removes_its_data() {
 
     lab.run(1, &["start", "--standalone", "--data", &data]).assert(2, &["belongs to a node"]);
     let invalid = ["start", "--standalone", "--default-database", "no/name"];
-    lab.run(1, &invalid).assert(1, &["no/name"]);
+    lab.run(1, &invalid).assert(2, &["no/name"]);
     standalone.signal(Signal::TERM);
     assert!(standalone.await_exit(SETTLE_TIMEOUT).success());
     assert_eq!(temporary.read_dir().expect("a directory").count(), 0);

@@ -75,7 +75,7 @@ pub(crate) async fn bind(
     listen: Option<&Listen>,
     previous: Option<u16>,
 ) -> Result<Option<BoundListener>, Error> {
-    let ListenerSpec { name, flag, port } = spec;
+    let ListenerSpec { name, flag, .. } = spec;
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let addr = match listen {
         Some(Listen::Off) => return Ok(None),
@@ -86,7 +86,7 @@ pub(crate) async fn bind(
     bind_exact(&addr).await.map(Some).map_err(|error| {
         Error::Settings(format!(
             "{name} cannot listen on {addr}: {error}. Choose another address with {flag}, or \
-             omit {flag} to use the first free port from {port}"
+             omit {flag} to use a free port"
         ))
     })
 }

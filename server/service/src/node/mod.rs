@@ -188,8 +188,11 @@ impl Node {
     /// the node forwards requests to the owner. [`Client::watch`] follows the cluster's layout.
     ///
     /// # Errors
-    /// The operating system's random number generator has failed.
+    /// The node has stopped, or the operating system's random number generator has failed.
     pub async fn client(&self, database: &str) -> Result<Client, Error> {
+        if let Progress::Ended(result) = &*self.0.progress.borrow() {
+            return result.clone().and(Err(Error::refused("the node has stopped")));
+        }
         let node = self.clone();
         let pipe = move || {
             let (own, other) = tokio::io::duplex(PIPE_BYTES);

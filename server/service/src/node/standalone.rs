@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_config::Secret;
 use quorate_log_store::is_data_dir;
+use quorate_node::configuration::{Rejection, check_server_name};
 use tempfile::TempDir;
 
 use super::Settings;
@@ -23,6 +24,13 @@ impl Settings {
 /// Completes the settings of a standalone node. Returns its data directory if that is temporary.
 pub(super) fn isolate(settings: &mut Settings) -> Result<Option<TempDir>, Error> {
     refuse_cluster_settings(settings)?;
+    // Databases and servers have names of one form.
+    if let Some(name) =
+        settings.default_database.as_ref().filter(|it| check_server_name(it).is_err())
+    {
+        let rejection = Rejection::BadDatabaseName { name: format!("{name:.80}") };
+        return Err(Error::Settings(format!("--default-database: {rejection}")));
+    }
     // Keeps the node from reading or creating the user's password file. Its links get a random key.
     settings.password = Some(Secret::new(random_hex().map_err(Error::refused)?));
     (settings.bind, settings.port) = (Some(Ipv4Addr::LOCALHOST.into()), Some(0));
