@@ -104,7 +104,7 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
     // A signal must not separate the output from its position.
     if printer.file.is_some() {
         let killed = "killed by a second signal; the next run may repeat events";
-        signals::listen(move || _ = stop.send(()), || {}, killed)?;
+        signals::StopSignals::catch()?.listen(move || _ = stop.send(()), || {}, killed);
     }
     let mut waiting_since = None;
     loop {

@@ -113,7 +113,11 @@ async fn serve(
         shutdown.advance(Phase::Announced);
         info!("shutting down after in-flight requests finish; a second signal stops immediately");
     };
-    signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
+    signals::StopSignals::catch()?.listen(
+        drain,
+        || {},
+        "a second signal interrupted in-flight requests",
+    );
     match proxy.remote.start_connecting().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
         Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),

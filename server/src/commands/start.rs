@@ -16,6 +16,7 @@ use rustix::process::geteuid;
 use tracing::{info, warn};
 
 use super::logging::LogArgs;
+use super::signals::StopSignals;
 use super::{logging, signals};
 use crate::exit::Failure;
 
@@ -58,12 +59,15 @@ pub(crate) fn run(args: &Start, cli: &clap::Command) -> Result<(), Failure> {
     crate::args::check_variables(cli, "start")?;
     raise_open_files();
     quorate_system::Allocator::limit_retention();
+    // A signal must not leave the temporary directory behind. Any other node may wait for a name
+    // server before it is prepared, and must remain interruptible meanwhile.
+    let early = args.settings.standalone.then(StopSignals::catch_early).transpose()?;
     let (failed, failure) = mpsc::channel();
     Node::run(&args.settings, |node| {
         if let Some(database) = args.settings.standalone_database() {
             tokio::spawn(print_urls(node.clone(), database.to_owned(), failed));
         }
-        handle_signals(node)
+        handle_signals(node, early.map_or_else(StopSignals::catch, Ok)?)
     })?;
     failure.try_recv().map_or(Ok(()), |error| Err(error.into()))
 }
@@ -71,7 +75,10 @@ pub(crate) fn run(args: &Start, cli: &clap::Command) -> Result<(), Failure> {
 /// Creates the database of a standalone node and prints its URLs, or else stops the node.
 async fn print_urls(node: Node, database: String, failed: mpsc::Sender<Error>) {
     if let Err(error) = node.create_database(&database).await {
-        let _ = failed.send(error);
+        // A signal during the start is no failure.
+        if !node.is_stopping() {
+            let _ = failed.send(error);
+        }
         return node.begin_stop();
     }
     let urls = [node.url(&database), node.http_url(&database)];
@@ -81,7 +88,7 @@ async fn print_urls(node: Node, database: String, failed: mpsc::Sender<Error>) {
 }
 
 /// The first SIGTERM or SIGINT starts a graceful shutdown, and the second exits immediately.
-fn handle_signals(node: Node) -> Result<(), Error> {
+fn handle_signals(node: Node, stops: StopSignals) -> Result<(), Error> {
     let (leaving, killed) = (node.clone(), node.clone());
     let leave = move || {
         leaving.begin_stop();
@@ -92,7 +99,8 @@ fn handle_signals(node: Node) -> Result<(), Error> {
         killed.clean_up_before_exit();
     };
     signals::on_hangup(move || node.reload_certificate())?;
-    signals::listen(leave, stop, "a second signal interrupted the graceful shutdown")
+    stops.listen(leave, stop, "a second signal interrupted the graceful shutdown");
+    Ok(())
 }
 
 /// Arranges for this process to exit when `parent` does, even if the parent is killed.

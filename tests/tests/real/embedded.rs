@@ -1,6 +1,7 @@
 //! A node inside a program, and the standalone node for tests.
 
 use std::path::Path;
+use std::time::Instant;
 
 use quorate_client::Client;
 use quorate_tests::{CheckOutput as _, Lab, Piped, Process, SETTLE_TIMEOUT, eventually, example};
@@ -112,4 +113,25 @@ fn program_run_by_root_leaves_another_users_directory_alone() {
     lab.run_program(1, &example("guestbook"), &[&lab.path_string("data")])
         .assert(1, &["is owned by user 65534"]);
     assert_eq!(data.read_dir().expect("a directory").count(), 0);
+}
+
+#[test]
+fn standalone_node_that_is_stopped_while_it_starts_succeeds_and_removes_its_data() {
+    let lab = Lab::loopback();
+    let temporary = lab.path("tmp");
+    std::fs::create_dir(&temporary).expect("a directory");
+    let is_empty = || temporary.read_dir().expect("a directory").next().is_none();
+    for _ in 0..10 {
+        let mut command = lab.command(1, &["start", "--standalone"]);
+        let mut node = Process::spawn_logged(command.env("TMPDIR", &temporary), &lab.path("log"));
+        // The start takes only milliseconds, which `eventually` would sleep through.
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while is_empty() {
+            assert!(Instant::now() < deadline, "the node has created no directory");
+            std::thread::yield_now();
+        }
+        node.signal(Signal::TERM);
+        assert!(node.await_exit(SETTLE_TIMEOUT).success());
+        assert!(is_empty());
+    }
 }

@@ -235,6 +235,12 @@ impl Node {
         self.0.app.shutdown.advance(Phase::Announced);
     }
 
+    /// Whether a graceful shutdown has begun.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.0.app.shutdown.has_begun()
+    }
+
     /// Waits until the node has stopped, and has released its ports and its directory.
     ///
     /// # Errors
