@@ -36,8 +36,15 @@ impl Endpoint {
     /// The endpoint for an HTTP URL.
     ///
     /// # Errors
-    /// [`Failure::Usage`] if an `http://` address is combined with TLS flags.
+    /// [`Failure::Usage`] if it has a query, or if an `http://` address is combined with TLS flags.
     pub(super) fn from_address(address: &str, target: &Target) -> Result<Self, Failure> {
+        // The URL of a libSQL driver has a token there, which no message may repeat.
+        if address.contains('?') {
+            return Err(Failure::usage(
+                "--url: an HTTP URL must have the form http[s]://HOST:PORT; pass the token with \
+                 QUORATE_TOKEN, or use a quorate:// URL",
+            ));
+        }
         let tls = target.tls || target.tls_ca.is_some();
         let url = address.trim_end_matches('/');
         let url = match url.split_once("://") {

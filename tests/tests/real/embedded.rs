@@ -66,6 +66,9 @@ fn standalone_node_leaves_the_users_own_alone_and_removes_its_data() {
         assert_eq!((client.layout().servers.len(), client.layout().shards.len()), (1, 1));
     });
     let (url, token) = http.split_once("?authToken=").expect("a token");
+    let refused = lab.run(1, &["status", "--url", http]);
+    assert!(!format!("{refused:?}").contains(token));
+    refused.assert(2, &["QUORATE_TOKEN"]);
     let query = [
         "-s",
         &format!("{url}query"),
