@@ -17,7 +17,7 @@ use super::{Deployment as _, Load, Variant, selected};
 /// One turn. It is shorter than an election timeout, so a frozen cluster keeps its leaders.
 const TURN: Load = Load {
     warm_up: Duration::from_millis(50),
-    duration: Duration::from_millis(250),
+    duration: Duration::from_millis(150),
     clients: 16,
     client_delay: Duration::from_millis(1),
 };
@@ -31,7 +31,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..))]
     rounds: u32,
     /// Number of turns of each build, per round and workload
-    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     turns: u32,
     /// Workloads to run, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
@@ -58,7 +58,7 @@ impl Options {
         Self {
             others,
             rounds,
-            turns: 12,
+            turns: 20,
             workloads,
             non_owner: false,
             lock: false,
