@@ -260,40 +260,53 @@ fn check_step(before: &Configuration, after: &Configuration) {
     }
 }
 
+fn check_sequence(actions: Vec<Action>) -> Result<(), TestCaseError> {
+    let mut config = Some(cluster(&["n1", "n2", "n3"]));
+    let mut log_owners: BTreeMap<LogId, (DatabaseId, String)> = BTreeMap::new();
+    for action in actions {
+        let before = config.clone().unwrap();
+        let command = command(&before, action);
+        let problems = problems(&before, &command);
+        let result = apply(&mut config, &command);
+        let after = config.as_ref().unwrap();
+        match result {
+            Ok(_) if !problems.is_empty() => prop_assert!(false, "{:?}", problems),
+            Ok(Applied::Changed) => prop_assert_eq!(after.version, before.version.next()),
+            Ok(Applied::Unchanged) => prop_assert_eq!(after, &before),
+            Err(rejection) => {
+                prop_assert_eq!(after, &before);
+                prop_assert_eq!(problems.first(), Some(&rejection));
+                prop_assert!(rejection.to_string().len() < 400);
+            }
+        }
+        check(after);
+        check_rules_round_trip(after);
+        check_step(&before, after);
+        for shard in after.shards() {
+            let is = (shard.database.id, shard.name.to_owned());
+            let first = log_owners.entry(shard.shard.log).or_insert_with(|| is.clone());
+            prop_assert_eq!(first, &is, "the log belonged to another shard");
+        }
+        let bytes = quorate_codec::encode(after);
+        prop_assert_eq!(&quorate_codec::decode::<Configuration>(&bytes).unwrap(), after);
+    }
+    Ok(())
+}
+
+// Two tests, so that two cores share the cases.
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn invariants_hold_for_any_command_sequence(
+    fn invariants_hold_for_any_command_sequence_first_part(
         actions in proptest::collection::vec(any_action(), 1..80)
     ) {
-        let mut config = Some(cluster(&["n1", "n2", "n3"]));
-        let mut log_owners: BTreeMap<LogId, (DatabaseId, String)> = BTreeMap::new();
-        for action in actions {
-            let before = config.clone().unwrap();
-            let command = command(&before, action);
-            let problems = problems(&before, &command);
-            let result = apply(&mut config, &command);
-            let after = config.as_ref().unwrap();
-            match result {
-                Ok(_) if !problems.is_empty() => prop_assert!(false, "{:?}", problems),
-                Ok(Applied::Changed) => prop_assert_eq!(after.version, before.version.next()),
-                Ok(Applied::Unchanged) => prop_assert_eq!(after, &before),
-                Err(rejection) => {
-                    prop_assert_eq!(after, &before);
-                    prop_assert_eq!(problems.first(), Some(&rejection));
-                    prop_assert!(rejection.to_string().len() < 400);
-                }
-            }
-            check(after);
-            check_rules_round_trip(after);
-            check_step(&before, after);
-            for shard in after.shards() {
-                let is = (shard.database.id, shard.name.to_owned());
-                let first = log_owners.entry(shard.shard.log).or_insert_with(|| is.clone());
-                prop_assert_eq!(first, &is, "the log belonged to another shard");
-            }
-            let bytes = quorate_codec::encode(after);
-            prop_assert_eq!(&quorate_codec::decode::<Configuration>(&bytes).unwrap(), after);
-        }
+        check_sequence(actions)?;
+    }
+
+    #[test]
+    fn invariants_hold_for_any_command_sequence_second_part(
+        actions in proptest::collection::vec(any_action(), 1..80)
+    ) {
+        check_sequence(actions)?;
     }
 }
