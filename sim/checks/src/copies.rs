@@ -232,7 +232,7 @@ impl Checks {
     /// - `replica-votes`: a new voter is not a master on which the shard is placed.
     /// - `voter-dropped`: a removed voter is still such a master. Being unreachable must not cost a
     ///   master its vote, unless the shard has more of them than it has votes.
-    /// - The violations of [`votes::check_voter_count`].
+    /// - The violations of `votes::check_voter_count`.
     pub fn check_shard_membership(
         &self,
         node: NodeId,
