@@ -66,6 +66,7 @@ TESTED += ["quorate-sim", "quorate-sim-checks"]
 # The fault profile for the mutants of a file. All others use "swarm".
 PROFILES = {
     "transactions.toml": "transaction",
+    "failover.toml": "failover",
     "storage.toml": "disk",
     "health.toml": "liveness",
     "placement.toml": "placement",

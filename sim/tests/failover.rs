@@ -5,7 +5,7 @@ mod seeds;
 use std::time::Duration;
 
 use quorate_sim::outcome::Report;
-use quorate_sim::plan::{Action, AppWorkload, FatalRequest, Plan, ScheduledAction};
+use quorate_sim::plan::{Action, AppWorkload, FatalRequest, Plan, Profile, ScheduledAction};
 use quorate_sim::{Options, run_plan};
 
 use crate::seeds::seeds;
@@ -109,6 +109,22 @@ fn isolated_server_causes_no_client_errors() {
         };
         [(0, 0), (1, 1), (2, 2)].map(isolate).to_vec()
     });
+}
+
+#[test]
+fn no_transaction_notices_a_kill_a_freeze_a_cut_or_a_planned_change() {
+    let run = |seed| run_plan(Profile::Failover.plan(seed), Options::default()).0;
+    let reports = Vec::from_iter(seeds(3..7).map(run));
+    for report in &reports {
+        assert!(report.is_clean(), "{:?}", report.violation);
+        assert!(report.counts["client-transactions-done"] > 1_000, "{:?}", report.counts);
+    }
+    for mark in ["grace-period", "transaction-replayed", "commit-replayed", "lock-handed-on"] {
+        assert!(
+            reports.iter().any(|it| it.marks.get(mark).is_some_and(|count| *count > 0)),
+            "{mark}"
+        );
+    }
 }
 
 #[test]

@@ -29,6 +29,7 @@ mod inputs;
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod memory;
 mod sqlite_version;
+mod touched;
 mod work;
 mod workspace;
 
@@ -44,8 +45,9 @@ use quorate_sql::{Inputs, Outcome, Position, SqlError, SqlErrorKind};
 
 pub use inputs::InputSource;
 pub use sqlite_version::SqliteVersion;
+pub use touched::{Fingerprint, TableEnd, Touched};
 pub use work::Work;
-pub use workspace::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep, Touched};
+pub use workspace::{PrivateOptions, PrivateResult, PrivateStep};
 
 /// The kinds of write that the shard's current leader may execute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

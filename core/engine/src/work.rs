@@ -5,8 +5,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use crate::feed::{FeedOrder, FeedQuery};
+use crate::{SqlLimits, WriteRights};
 use quorate_configuration::Caller;
-use quorate_sql::{Journal, Op, Request, Statement, Statements, UserId};
+use quorate_sql::{ClientConnection, Journal, Op, Request, Statement, Statements, UserId};
 
 /// The input of an engine: a client's [`Statements`], to which this dereferences, and the node's
 /// additions. It has no encoding, so a client cannot supply those.
@@ -17,6 +18,11 @@ pub struct Work {
     pub caller: Option<Arc<Caller>>,
     /// The address from which a node received the request. It is only shown to operators.
     pub client: Option<IpAddr>,
+    /// The connection on which a failover client has sent it, if one has.
+    pub connection: Option<ClientConnection>,
+    /// Whether it continues a transaction that may insert, although this node has become a
+    /// [caretaker](WriteRights::Caretaker) since that began.
+    pub may_insert: bool,
     kind: Kind,
 }
 
@@ -43,7 +49,7 @@ impl Work {
             Op::ReadFeed(_, query) => Kind::ReadFeed(query.clone()),
             _ => Kind::Plain,
         };
-        Self { statements, caller, client: None, kind }
+        Self { statements, caller, kind, ..Self::default() }
     }
 
     /// Prepares for a node a request that `caller` is authorized to make.
@@ -94,6 +100,13 @@ impl Work {
         Self { caller: request.caller.clone(), ..self }
     }
 
+    /// Its limits in a batch or a transaction that has these.
+    #[must_use]
+    pub fn limits(&self, limits: &SqlLimits) -> SqlLimits {
+        let rights = if self.may_insert { WriteRights::Owner } else { limits.rights };
+        SqlLimits { rights, ..*limits }
+    }
+
     /// The user of [`Self::caller`].
     #[must_use]
     pub fn user(&self) -> UserId {
@@ -109,7 +122,7 @@ impl Work {
 
 impl From<Statements> for Work {
     fn from(statements: Statements) -> Self {
-        Self { statements, caller: None, client: None, kind: Kind::Plain }
+        Self { statements, ..Self::default() }
     }
 }
 

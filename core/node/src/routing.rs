@@ -141,9 +141,19 @@ impl ShardHost {
             Packet::Backups { message, .. } => {
                 self.backups.on_message(&mut self.common.context(cluster), (link, peer), message)
             }
-            Packet::Sql { id, log, op, transaction, timeout_ms, caller, client, may_relay } => {
+            Packet::Sql {
+                id,
+                log,
+                op,
+                transaction,
+                timeout_ms,
+                caller,
+                client,
+                may_relay,
+                connection,
+            } => {
                 let mut work = Work::of(&op, transaction, caller);
-                work.client = client;
+                (work.client, work.connection) = (client, connection);
                 let request = (log, op, work, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(
                     &mut self.common.context(cluster).with(&self.copies),

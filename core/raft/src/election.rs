@@ -44,7 +44,9 @@ impl Raft {
             // start over, and would take the reply as confirming its reads.
             Body::Heartbeat { .. } | Body::Install { .. } => Body::HeartbeatReply { round: 0 },
             Body::PreVote { next, .. } => Body::PreVoteReply { next: *next, granted: false },
-            Body::Vote { .. } => Body::VoteReply { granted: false, silence_ms: None },
+            Body::Vote { .. } => {
+                Body::VoteReply { granted: false, silence_ms: None, has_locks: false }
+            }
             _ => return,
         };
         self.send(from, body, DurabilityBarrier::HardState);
@@ -279,8 +281,12 @@ impl Raft {
             self.role_state = RoleState::Follower;
             self.reset_election(now);
         }
-        let silence_ms = self.silence_ms(now);
-        self.send(from, Body::VoteReply { granted, silence_ms }, DurabilityBarrier::HardState);
+        let (silence_ms, has_locks) = (self.silence_ms(now), self.has_locks());
+        self.send(
+            from,
+            Body::VoteReply { granted, silence_ms, has_locks },
+            DurabilityBarrier::HardState,
+        );
     }
 
     pub(super) fn count_vote(&mut self, now: Time, from: NodeId, granted: bool) {
@@ -333,6 +339,7 @@ impl Raft {
             transfer: None,
             unsent: true,
             notify_commit_at: None,
+            notice_round: 1,
             check_quorum: now + self.settings.election_max,
             heartbeat: now,
         }));
@@ -402,6 +409,7 @@ impl Raft {
         let may_lead = self.log.membership().is_voter(me) && self.first_lost().is_none();
         if self.leader == Some(from) && may_lead {
             self.record_predecessor(from);
+            self.lock_notice.on_leader_left();
             self.campaign(now, true);
         }
     }

@@ -39,6 +39,7 @@ mod election;
 mod fetch;
 mod latency;
 mod lease;
+mod locks;
 mod log;
 mod log_types;
 #[cfg(feature = "model")]
@@ -255,6 +256,8 @@ struct LeaderState {
     unsent: bool,
     /// When to announce the commit index, unless new entries carry it first.
     notify_commit_at: Option<Time>,
+    /// The first heartbeat round that has the current [notice](locks).
+    notice_round: u64,
     check_quorum: Time,
     heartbeat: Time,
 }
@@ -293,6 +296,7 @@ pub struct Raft {
     /// When the leader was last heard from.
     leader_heard: Option<Time>,
     grants: Grants,
+    lock_notice: locks::LockNotice,
     /// See [`Raft::follows_sleeper`]. Void without a leader.
     is_leader_asleep: bool,
     election_deadline: Time,
@@ -359,6 +363,7 @@ impl Raft {
             leader: None,
             leader_heard: None,
             grants: Grants::new(now),
+            lock_notice: locks::LockNotice::default(),
             is_leader_asleep: false,
             election_deadline: now,
             abstains: damaged,
@@ -442,8 +447,9 @@ impl Raft {
             Body::Vote { last_index, last_term, transfer } => {
                 self.on_vote(now, from, last_index, last_term, transfer);
             }
-            Body::VoteReply { granted, silence_ms } => {
+            Body::VoteReply { granted, silence_ms, has_locks } => {
                 if granted && !self.is_leader() {
+                    self.lock_notice.has_locks |= has_locks;
                     self.extend_lease_wait(now, silence_ms);
                 }
                 self.count_vote(now, from, granted);
@@ -456,8 +462,9 @@ impl Raft {
                 self.follow_leader(now, from);
                 self.on_install(from, *snapshot);
             }
-            Body::Heartbeat { commit, round } => {
+            Body::Heartbeat { commit, round, has_locks } => {
                 self.follow_leader(now, from);
+                self.lock_notice.on_heartbeat(now, has_locks);
                 self.grants.record_answer(now);
                 self.on_heartbeat(from, commit, round);
             }
@@ -709,6 +716,7 @@ impl Raft {
             }
             self.leader = None;
             self.leader_heard = None;
+            self.lock_notice.on_leader_left();
             // The other followers may lose their links at the same moment. A random delay of up to
             // half a heartbeat keeps their campaigns apart, and is still far shorter than an
             // election timeout.

@@ -166,14 +166,16 @@ marks! {
     ConflictingTransactionLocked = "conflicting-transaction-locked",
     /// A batch, or a request for the write lock, waits for the holder of a table's end.
     WriterAwaitsTableEnd = "writer-awaits-table-end",
-    /// A step goes through the writer's queue before it holds the end of a table.
-    StepQueuedForTableEnd = "step-queued-for-table-end",
-    /// A transaction takes the write lock and the workspace of one whose commit is pending.
+    /// A transaction takes the write lock while the commit of its last holder is pending.
     LockHandedOn = "lock-handed-on",
-    /// Such a transaction has to wait until that commit is durable.
+    /// A step of such a transaction depends on that commit, and waits for it.
     SuccessorWaited = "successor-waited",
-    /// That commit fails, or its owner is replaced.
-    PredecessorFailed = "predecessor-failed",
+    /// A new owner waits for the replays of the transactions that were open.
+    GracePeriod = "grace-period",
+    /// A client replays an idle transaction as soon as it learns of a new owner.
+    IdleTransactionReplayed = "idle-transaction-replayed",
+    /// A transaction loses the write lock because its client's connection has closed.
+    HolderDisconnected = "holder-disconnected",
     /// A step runs again after it has acquired claims.
     StepRepeatedUnderClaims = "step-repeated-under-claims",
     /// A transaction without changes cannot move to a newer snapshot, and keeps its own.

@@ -324,7 +324,7 @@ impl Raft {
     }
 
     pub(super) fn send_heartbeats(&mut self, now: Time) {
-        let commit = self.commit;
+        let (commit, has_locks) = (self.commit, self.has_locks());
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         leading.round += 1;
         let round = leading.round;
@@ -332,7 +332,7 @@ impl Raft {
         let members: Vec<(NodeId, Index)> =
             leading.progress.iter().map(|(m, p)| (*m, p.matched)).collect();
         for (member, matched) in members {
-            let body = Body::Heartbeat { commit: commit.min(matched), round };
+            let body = Body::Heartbeat { commit: commit.min(matched), round, has_locks };
             self.send(member, body, DurabilityBarrier::NoWait);
         }
     }

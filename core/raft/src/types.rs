@@ -52,6 +52,9 @@ pub enum Body {
         /// [`ClusterVersion::SAFE_DEFAULTS`](crate::version::ClusterVersion::SAFE_DEFAULTS).
         #[serde(default, skip_serializing_if = "Option::is_none")]
         silence_ms: Option<u16>,
+        /// Whether the last leader that the sender has heard had [locks](crate::Raft::announce_locks).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_locks: bool,
     },
     /// Replicates zero or more entries (AppendEntries).
     Append {
@@ -89,6 +92,10 @@ pub enum Body {
         commit: Index,
         /// A counter that the reply echoes, for check-quorum and read index.
         round: u64,
+        /// Whether the sender has [locks](crate::Raft::announce_locks). Never before
+        /// [`ClusterVersion::SAFE_DEFAULTS`](crate::version::ClusterVersion::SAFE_DEFAULTS).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_locks: bool,
     },
     /// The response to a heartbeat.
     HeartbeatReply {

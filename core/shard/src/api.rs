@@ -152,15 +152,15 @@ impl ShardRequest {
         self.transaction.busy_timeout.is_some_and(|timeout| now.since(self.arrived) >= timeout)
     }
 
-    /// Whether this commits a concurrent transaction. Like an ordinary write, and unlike the commit
-    /// of a locked transaction, it can share a batch and can be run again after a rollback.
-    pub(super) fn is_concurrent_commit(&self) -> bool {
+    /// Whether this commits a transaction from its workspace. Like an ordinary write, and unlike the
+    /// commit of a transaction in the writer, it can share a batch and can be run again after a rollback.
+    pub(super) fn commits_journal(&self) -> bool {
         self.transaction.journal().is_some()
     }
 
-    /// Whether this request in the writer's queue wants the lock for an interactive transaction.
-    pub(super) fn asks_for_lock(&self) -> bool {
-        matches!(self.op, Op::Begin(..) | Op::Resume(_) | Op::Step(..))
+    /// Whether this request in the writer's queue only waits for the writer to be free.
+    pub(super) fn asks_for_writer(&self) -> bool {
+        matches!(self.op, Op::Resume(_) | Op::Step(..))
     }
 }
 
@@ -405,22 +405,18 @@ pub struct ShardLimits {
     pub transactions_max: usize,
     /// Maximum number of workspaces that are kept between steps.
     pub workspaces_max: usize,
-    /// Maximum bytes of effects in a workspace. A larger transaction takes the lock.
+    /// Maximum bytes of effects in a workspace. A larger transaction moves to the writer.
     pub workspace_bytes_max: usize,
-    /// Approximate size limit of the journal of a transaction without the lock, in bytes.
+    /// Approximate size limit of the journal of a transaction in a workspace, in bytes.
     pub journal_bytes_max: usize,
     /// The same for all of a shard's journals together.
     pub all_journals_bytes_max: usize,
-    /// How many holders of the lock in a row may take over a workspace. The next one waits for
-    /// their commits, so that the workspace's snapshot and memory are released, and the copy can be
-    /// synced.
-    pub lock_handovers_max: usize,
     /// How long the holder of the lock stays in a workspace, and how long one of its statements may
     /// run there. Its commit repeats its statements, which pays off only for short ones.
     pub lock_in_workspace_time: Duration,
-    /// How many recently changed rows are remembered, so that a stale result is noticed at once.
-    pub claims_remembered_max: usize,
-    /// How many statements have a profile; at least 1.
+    /// How many commits that the copy has are remembered with their changes, for older snapshots.
+    pub commits_remembered_max: usize,
+    /// How many statements have a profile.
     pub profiles_max: usize,
     /// How long the statements of one request may run.
     pub statement_timeout: Duration,
@@ -526,9 +522,8 @@ impl Default for ShardLimits {
             workspace_bytes_max: 512 * 1024,
             journal_bytes_max: 512 * 1024,
             all_journals_bytes_max: 64 * 1024 * 1024,
-            lock_handovers_max: 64,
             lock_in_workspace_time: Duration::from_millis(100),
-            claims_remembered_max: 4096,
+            commits_remembered_max: 128,
             profiles_max: 4096,
             statement_timeout: Duration::from_secs(3600),
             interactive_timeout: Duration::from_secs(3600),

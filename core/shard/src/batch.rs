@@ -5,9 +5,7 @@ use super::types::SessionRecords;
 use quorate_raft::time::Time;
 use quorate_sql::{Position, Reply, Response, SessionId};
 
-/// The work that blocks the next write. The engine has one writer, so these exclude each other. The
-/// exception is a transaction that holds the lock in a workspace: it counts only between the
-/// batches of its predecessors.
+/// The work that has the engine's one writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WriteLock {
     Free,

@@ -30,6 +30,6 @@ impl DirectRead {
         }
         let rows = outcome.result.ok()?;
         let (reply, shard) = (Reply::Done { at, rows }, Some(self.shard));
-        Some(Response { reply, state: outcome.state, shard, inputs: None, predecessors: None })
+        Some(Response { state: outcome.state, shard, ..reply.into() })
     }
 }

@@ -32,7 +32,8 @@ pub(super) struct Handover {
     lead_until: Time,
     /// The earliest time for the next leadership transfer.
     next_transfer: Time,
-    transfer_pending: bool,
+    /// Since when a transfer has waited for the open transactions.
+    pending_since: Option<Time>,
     /// Writes are paused until this time, so that another copy can catch up.
     writes_paused_until: Time,
     /// The earliest time for the next write pause.
@@ -46,7 +47,7 @@ impl Handover {
             unwritable_since: None,
             lead_until: Time::ZERO,
             next_transfer: now,
-            transfer_pending: false,
+            pending_since: None,
             writes_paused_until: now,
             next_write_pause: now,
         }
@@ -64,7 +65,57 @@ impl Handover {
 
     /// Whether a leadership transfer is waiting, so that no new interactive transaction may begin.
     pub(super) fn is_transfer_pending(&self) -> bool {
-        self.transfer_pending
+        self.pending_since.is_some()
+    }
+
+    /// Since when it has been waiting.
+    pub(super) fn pending_since(&self) -> Option<Time> {
+        self.pending_since
+    }
+
+    /// Allows another transfer at once, because an operator has chosen another owner.
+    pub(super) fn end_backoff(&mut self, now: Time) {
+        self.next_transfer = now;
+    }
+
+    /// The node to which leadership is to be transferred now. `is_busy` says whether the owner has work to finish first, if it has
+    /// waited since the given time.
+    pub(super) fn due_transfer(
+        &mut self,
+        raft: &Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+        is_busy: impl Fn(Time) -> bool,
+    ) -> Option<NodeId> {
+        let (now, membership) = (env.now, raft.membership());
+        let since = self.pending_since.unwrap_or(now);
+        // An owner that is about to lose its vote lets its transactions end first.
+        let next = membership.announced.as_ref().unwrap_or(&membership.incoming);
+        let is_leaving = !next.voters.contains(&raft.node());
+        // A transaction could not insert here, and the static owner is about to take over.
+        // Test: `changes_of_the_static_owner_fail_no_transaction`.
+        let static_owner = env.policy.static_owner.as_ref().and_then(|owner| owner.node);
+        let is_interim = static_owner.is_some_and(|node| {
+            env.policy.preferred == Some(node)
+                && next.voters.contains(&node)
+                && raft.is_caught_up(now, node)
+        });
+        let transferee = self.choose_transferee(raft, env, copy);
+        // An owner that cannot write would never finish its work.
+        let waits = transferee.is_some()
+            && !self.is_unwritable_for(now, env.limits.grace_period)
+            && is_busy(since);
+        self.pending_since =
+            (raft.is_leader() && (is_leaving || is_interim || waits)).then_some(since);
+        let (Some(transferee), false) = (transferee, waits) else { return None };
+        // A transferee with an outdated configuration hands the shard back. A caretaker soon tries
+        // again, because it refuses inserts.
+        self.next_transfer = now
+            + match env.policy.static_owner {
+                Some(_) => env.limits.grace_period * CARETAKER_RETRY_GRACE_PERIODS,
+                None => TRANSFER_RETRY_INTERVAL,
+            };
+        Some(transferee)
     }
 
     /// Whether the last leadership transfer is too recent for another.
@@ -88,17 +139,13 @@ impl Handover {
     ///
     /// The second case waits an extra grace period so that the fault is reported first. Until the
     /// configuration prefers another owner, the transferee would transfer leadership straight back.
-    pub(super) fn choose_transferee(
+    fn choose_transferee(
         &mut self,
         raft: &Raft,
         env: &Environment,
         copy: &LocalCopy,
     ) -> Option<NodeId> {
-        // An owner that is about to lose its vote lets its transactions end first.
-        let membership = raft.membership();
-        let next = membership.announced.as_ref().unwrap_or(&membership.incoming);
-        self.transfer_pending = raft.is_leader() && !next.voters.contains(&raft.node());
-        let now = env.now;
+        let (now, membership) = (env.now, raft.membership());
         // A broken copy may be the reason why no entry of this term commits: a follower may need
         // entries that only another leader can read.
         let may_transfer =
@@ -126,33 +173,6 @@ impl Handover {
             }
             _ => None,
         }
-    }
-
-    /// Transfers leadership to `transferee`. If the owner `is_busy` and can still write, it finishes
-    /// its work first, and no new interactive transaction begins.
-    pub(super) fn transfer(
-        &mut self,
-        raft: &mut Raft,
-        env: &Environment,
-        transferee: NodeId,
-        is_busy: bool,
-    ) {
-        let (now, grace_period) = (env.now, env.limits.grace_period);
-        if is_busy && !self.is_unwritable_for(now, grace_period) {
-            self.transfer_pending = true;
-            return;
-        }
-        // A transferee with an outdated configuration hands the shard back. A caretaker soon tries
-        // again, because it refuses inserts.
-        let is_caretaker = env.policy.static_owner.is_some();
-        self.next_transfer = now
-            + if is_caretaker {
-                grace_period * CARETAKER_RETRY_GRACE_PERIODS
-            } else {
-                TRANSFER_RETRY_INTERVAL
-            };
-        // If this fails, the replica keeps leading.
-        let _ = raft.transfer(now, transferee);
     }
 
     /// The error for waiting requests if this leader's copy is unusable and no peer could take

@@ -23,7 +23,8 @@
 //! |---|---|
 //! | [`LocalCopy`] | The file: engine calls, applied entries and sessions, failures, repair |
 //! | `Writer` | The owner's writes, from the queue to the reply |
-//! | `Transactions` | Interactive transactions |
+//! | `Transactions` | Interactive transactions, and the lock table |
+//! | `Grace` | A new owner's wait for the replays of transactions |
 //! | `Reads` | Reads, and the confirmation of leadership |
 //! | `HeldReplies` | The results of transactions that wait for that confirmation |
 //! | `Handover` | Leadership transfers and write pauses |
@@ -65,7 +66,7 @@ use bytes::Bytes;
 
 use crate::activity::ActivityState;
 use api::WriteOutcome;
-use batch::{WriteBatch, WriteLock};
+use batch::WriteBatch;
 pub use compaction::BacklogLimits;
 use compaction::LogRetention;
 use copy::{ApplyGroup, ApplyStep, CopyContext, PendingEngineCall};
@@ -89,7 +90,7 @@ use quorate_sql::{
     TransactionKey,
 };
 use reads::{Read, ReadAction, ReadContext, Reads};
-use transactions::{Action, TransactionContext, Transactions};
+use transactions::{Action, Grace, TransactionContext, Transactions};
 use writer::{UPKEEP_REQUEST, Writer, WriterAction, WriterContext};
 
 pub use api::{
@@ -127,11 +128,8 @@ fn transaction_context<'a>(
     env: &'a Environment,
     raft: &'a Raft,
     copy: &'a LocalCopy,
-    writer: &'a Writer,
-    handover: &Handover,
-    transactions: &Transactions,
+    (writer, handover, grace): (&Writer, &Handover, &Grace),
 ) -> TransactionContext<'a> {
-    let mut queued = writer.lock_waiters(transactions);
     TransactionContext {
         now: env.now,
         raft,
@@ -140,11 +138,28 @@ fn transaction_context<'a>(
         copy,
         is_sealed: env.sealed,
         can_call_engine: copy.accepts_call(env),
-        queued: queued.len(),
-        has_queued_transaction: queued.next().is_some_and(|it| it.asks_for_lock()),
-        has_writes: writer.has_pending(),
-        has_other_waiters: handover.is_transfer_pending() || writer.is_restore_waiting(),
+        is_draining: handover.is_transfer_pending() || writer.is_restore_waiting(),
+        grace_end: grace.end(),
     }
+}
+
+/// Whether an owner that has wanted to give up its shard `since` this time has work to finish first, and
+/// is able to.
+fn delays_handover(
+    (raft, env, copy): (&Raft, &Environment, &LocalCopy),
+    writer: &Writer,
+    transactions: &Transactions,
+    since: Time,
+) -> bool {
+    let limit = match env.policy.is_impaired {
+        true => env.limits.writer_patience(),
+        false => env.limits.interactive_idle_timeout,
+    };
+    let is_busy = transactions.delays_handover(env.now, since, limit)
+        || writer.is_sending()
+        || writer.is_space_unsettled(raft, env)
+        || writer.blocks_transfer();
+    is_busy && !(env.policy.is_impaired && copy.is_stalled(env.now))
 }
 
 /// One node's copy of one shard.
@@ -155,6 +170,7 @@ pub struct Shard {
     copy: LocalCopy,
     writer: Writer,
     transactions: Transactions,
+    grace: Grace,
     reads: Reads,
     held: HeldReplies,
     handover: Handover,
@@ -193,6 +209,7 @@ impl Shard {
             copy: LocalCopy::new(&env, copy, identity),
             writer: Writer::default(),
             transactions: Transactions::default(),
+            grace: Grace::default(),
             reads: Reads::default(),
             held: HeldReplies::default(),
             handover: Handover::new(now),
@@ -275,6 +292,9 @@ impl Shard {
     /// Updates the shard's policy after a configuration change.
     pub fn set_policy(&mut self, now: Time, policy: ShardPolicy) {
         self.env.now = now;
+        if policy.static_owner.is_some() && self.env.policy.static_owner.is_none() {
+            self.handover.end_backoff(now);
+        }
         self.env.policy = policy;
         self.raft.set_local_log_count(self.env.policy.local_shard_count);
         self.raft.enable_leases(self.env.policy.has_leases);
@@ -312,7 +332,8 @@ impl Shard {
             self.next_expiry_check,
             self.copy.delay_deadline(),
             self.writer.delay_deadline(&self.env, &self.transactions),
-            self.transaction_deadline(),
+            self.transactions.next_deadline(),
+            self.grace.next_deadline(),
             self.progress.next_probe(),
         ];
         deadlines.into_iter().flatten().min()
@@ -324,8 +345,19 @@ impl Shard {
     /// making progress. A read-only transaction begins with [`Shard::begin_read_only`] instead.
     pub fn request(&mut self, now: Time, request: ShardRequest) {
         self.env.now = now;
-        if self.raft.is_leader() && now >= self.raft.lease_end() && self.held.add(&request) {
-            self.reads.confirm_request(request.id);
+        if self.raft.is_leader() {
+            let is_unannounced = self.grace.on_request(now, &mut self.raft, &request);
+            if (is_unannounced || now >= self.raft.lease_end()) && self.held.add(&request) {
+                self.reads.confirm_request(request.id);
+            }
+        }
+        self.route(request);
+        self.drive();
+    }
+
+    fn route(&mut self, request: ShardRequest) {
+        if !request.op.is_read_only() {
+            self.writer.note_arrival(self.env.now, &self.transactions);
         }
         match request.op {
             Op::Read(consistency) | Op::ReadFeed(consistency, _) => {
@@ -334,18 +366,30 @@ impl Shard {
                 self.with_reads(|reads, cx| reads.queue_read(cx, read));
             }
             Op::Write | Op::IdempotentWrite(_) | Op::Lookup(_) | Op::OpenSession => {
-                self.with_writer(|writer, cx| writer.enqueue_write(cx, request))
+                if let Some(write) =
+                    self.with_transactions(|table, cx| table.offer_write(cx, request))
+                {
+                    self.with_writer(|writer, cx| writer.enqueue_write(cx, write));
+                }
             }
             Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id) | Op::KeepAlive(id) => {
                 self.continue_transaction(id, request);
             }
             Op::Abandon(key) => self.abandon_transaction(request.id, key),
-            Op::Begin(..) | Op::Resume(_) | Op::Spool(_) => match request.op.begins() {
-                Some(key) if !request.op.is_read_only() => self.queue_begin(key, request),
-                _ => unreachable!("the router serves spools and numbers read-only transactions"),
-            },
+            Op::Disconnected if !self.raft.is_leader() => {
+                self.fail(request.id, not_owner(&self.raft))
+            }
+            Op::Disconnected => {
+                self.transactions.on_disconnected(self.env.now, request.transaction.connection);
+                self.respond(request.id, Reply::EMPTY.into());
+            }
+            Op::Begin(..) | Op::Resume(_) if !request.op.is_read_only() => {
+                self.queue_begin(request)
+            }
+            Op::Begin(..) | Op::Resume(_) | Op::Spool(_) => {
+                unreachable!("the router serves spools and numbers read-only transactions")
+            }
         }
-        self.drive();
     }
 
     /// Begins or resumes a read-only transaction. Its id gets the random `number`.
@@ -377,6 +421,7 @@ impl Shard {
         } else if self.transactions.locked_request() == Some(id) {
             self.abort_locked(Loss::aborted("its client stopped waiting for a statement"));
         } else {
+            self.with_transactions(|table, _| table.cancel(id));
             self.with_writer(|writer, cx| writer.cancel(cx, id));
         }
         self.interrupt_abandoned_call();
@@ -424,7 +469,9 @@ impl Shard {
     /// write lock.
     pub fn request_states(&self) -> impl Iterator<Item = (RequestId, (ActivityState, bool))> {
         let reads = self.reads.running().map(|id| (id, (ActivityState::Running, false)));
-        reads.chain(self.writer.request_states())
+        let waiting =
+            self.transactions.waiting_requests().map(|id| (id, (ActivityState::Blocked, false)));
+        reads.chain(waiting).chain(self.writer.request_states())
     }
 
     /// The next response to a request.
@@ -571,7 +618,9 @@ impl Shard {
     pub fn change(&mut self, now: Time, change: MembershipChange) -> Result<Index, ChangeError> {
         self.env.now = now;
         // An owner that loses its vote loses the shard too, which would abort its transactions.
-        if !change.voter_set.voters.contains(&self.raft.node()) && self.delays_handover() {
+        if !change.voter_set.voters.contains(&self.raft.node())
+            && self.delays_handover(self.handover.pending_since().unwrap_or(now))
+        {
             return Err(ChangeError::Transferring);
         }
         let result = self.raft.change(now, change);
@@ -742,8 +791,7 @@ impl Shard {
     pub fn transfer_ownership(&mut self, now: Time, to: NodeId) {
         self.env.now = now;
         self.abort_locked(Failover::OwnerTransferring);
-        // Fails if the target is not a voter. The peers then elect a leader after this node stops.
-        let _ = self.raft.transfer(now, to);
+        self.start_transfer(to);
         self.drive();
     }
 
@@ -1271,6 +1319,7 @@ impl Shard {
         self.with_copy(LocalCopy::observe_engine);
         self.with_copy(LocalCopy::clear_stale_faults);
         self.handle_role_change();
+        self.drive_grace();
         self.copy.observe_log(&self.raft);
         self.apply_committed();
         if self.retention.end_wait(&self.raft, &self.env, &self.copy) {
@@ -1286,8 +1335,7 @@ impl Shard {
         self.with_writer(Writer::drive_runs);
         self.with_writer(Writer::propose_requested_restore);
         self.drive_transactions();
-        self.start_writes();
-        if self.transactions.has_work() {
+        while self.start_writes() {
             self.drive_transactions();
         }
         self.with_reads(Reads::serve_reads);
@@ -1381,25 +1429,32 @@ impl Shard {
         true
     }
 
-    /// Rolls back whatever holds the write lock, because its term is over or other content has been
+    /// Rolls back whatever has the engine's writer, because its term is over or other content has been
     /// committed.
     fn rollback_open(&mut self) {
-        sometimes!(self.transactions.is_locked(), InteractiveAbortedByTerm);
-        self.abort_locked(Failover::OwnerChanged);
+        if self.transactions.uses_writer() {
+            sometimes!(InteractiveAbortedByTerm);
+            self.abort_locked(Failover::OwnerChanged);
+        }
         self.with_writer(Writer::rollback_open);
     }
 
-    /// Gives the write lock to the batch or the transaction at the head of the queue.
-    fn start_writes(&mut self) {
-        while let Some(time) = self.with_writer(Writer::start_batch)
-            && let Some(shard) = self.env.policy.shard
-            && let Some(request) = self.with_writer(|writer, cx| writer.next_lock_request(cx, time))
+    /// Gives the engine's writer to the batch or the transaction at the head of its queue. Returns whether
+    /// that may let a transaction go on.
+    fn start_writes(&mut self) -> bool {
+        let queued = self.writer.queued();
+        if let Some(time) = self.with_writer(Writer::start_batch)
+            && let Some(request) = self.with_writer(|writer, cx| writer.next_turn(cx, time))
         {
-            self.with_transactions(|table, cx| table.lock(cx, shard, request));
-            if self.transactions.is_locked() {
-                return self.with_writer(Writer::on_lock_taken);
-            }
+            self.with_transactions(|table, cx| table.on_turn(cx, request));
         }
+        let has_work = self.transactions.has_work() || self.transactions.needs_gate(self.env.now);
+        has_work && self.writer.queued() < queued
+    }
+
+    fn drive_grace(&mut self) {
+        let is_in_use = || self.transactions.needs_owner() || self.writer.has_started();
+        self.grace.drive(self.env.now, &mut self.raft, is_in_use);
     }
 
     /// Fails requests whose deadline has passed, with an error that reflects how far they got.
@@ -1410,7 +1465,7 @@ impl Shard {
             self.next_expiry_check = None;
         } else if self.next_expiry_check.is_none_or(|at| now >= at) {
             self.next_expiry_check = Some(now + EXPIRY_INTERVAL);
-            let is_locked = self.progress.is_write_locked(&self.env, &self.transactions);
+            let is_locked = self.progress.is_writer_working(&self.env);
             self.with_writer(|writer, cx| writer.expire(cx, is_locked));
             self.with_writer(Writer::expire_stalled);
             self.with_reads(|reads, cx| reads.expire_reads(cx.env));
@@ -1419,27 +1474,31 @@ impl Shard {
     }
 
     fn transfer_ownership_if_needed(&mut self) {
-        let Some(successor) = self.handover.choose_transferee(&self.raft, &self.env, &self.copy)
-        else {
-            return;
-        };
-        let is_busy = self.delays_handover();
-        self.handover.transfer(&mut self.raft, &self.env, successor, is_busy);
+        let Self { raft, env, copy, writer, transactions, handover, .. } = self;
+        let was_pending = handover.is_transfer_pending();
+        let is_busy = |since| delays_handover((raft, env, copy), writer, transactions, since);
+        match handover.due_transfer(raft, env, copy, is_busy) {
+            Some(transferee) => self.start_transfer(transferee),
+            None if was_pending != self.handover.is_transfer_pending() => self.drive_transactions(),
+            None => {}
+        }
     }
 
-    /// Whether the owner has work to finish before it gives up the shard, and is able to.
-    fn delays_handover(&self) -> bool {
-        let is_busy = match self.writer.lock(&self.transactions) {
-            WriteLock::Transaction | WriteLock::Run => true,
-            WriteLock::Free | WriteLock::Batch => {
-                self.transactions.is_locked()
-                    || self.writer.is_space_unsettled(&self.raft, &self.env)
-                    || self.writer.blocks_transfer()
-                    || self.transactions.has_active(&self.transaction_context())
-            }
-        };
-        let is_stuck = self.env.policy.is_impaired && self.copy.is_stalled(self.env.now);
-        is_busy && !is_stuck
+    fn start_transfer(&mut self, to: NodeId) {
+        if !self.transactions.has_open() && !self.writer.has_started() {
+            self.grace.withdraw_notice(self.env.now, &mut self.raft);
+        }
+        // If this fails, the replica keeps leading. When its node stops, the peers elect a leader.
+        let _ = self.raft.transfer(self.env.now, to);
+    }
+
+    fn delays_handover(&self, since: Time) -> bool {
+        delays_handover(
+            (&self.raft, &self.env, &self.copy),
+            &self.writer,
+            &self.transactions,
+            since,
+        )
     }
 
     /// Fails waiting requests if this leader's copy is unusable and no peer could take over.
@@ -1474,7 +1533,7 @@ impl Shard {
             return self.fail(request.id, not_owner(&self.raft));
         }
         if let Op::KeepAlive(_) = request.op {
-            self.transactions.keep_alive(self.env.now, id);
+            self.transactions.keep_alive(self.env.now, id, &request);
             return self.respond(request.id, Reply::EMPTY.into());
         }
         if !commits && !matches!(request.op, Op::Step(..)) {
@@ -1490,15 +1549,13 @@ impl Shard {
         }
     }
 
-    /// Queues a `Begin` or `Resume` for the write lock.
-    fn queue_begin(&mut self, key: TransactionKey, request: ShardRequest) {
+    /// Passes a `Begin` or `Resume` to the lock table.
+    fn queue_begin(&mut self, request: ShardRequest) {
         let is_outdated = matches!(&request.op, Op::Resume(resume) if self.belongs_to_other_leader(resume.replaces));
         if !self.raft.is_leader() || is_outdated {
             return self.fail(request.id, not_owner(&self.raft));
         }
-        if let Some(request) = self.with_transactions(|table, cx| table.offer_begin(cx, request)) {
-            self.with_writer(|writer, cx| writer.queue_begin(cx, key, request));
-        }
+        self.with_transactions(|table, cx| table.offer_begin(cx, request));
     }
 
     /// Handles an [`Op::Abandon`], from a client that has stopped waiting for a transaction's id.
@@ -1507,7 +1564,6 @@ impl Shard {
             return self.fail(id, not_owner(&self.raft));
         }
         self.with_transactions(|table, cx| table.abandon(cx, key));
-        self.with_writer(|writer, _| writer.abandon_begin(key));
         self.respond(id, Reply::EMPTY.into());
     }
 
@@ -1519,31 +1575,15 @@ impl Shard {
     fn drive_transactions(&mut self) {
         while !self.transactions.is_empty() {
             self.lend_transactions(Transactions::drive);
-            if !self.run_transaction_actions() && !self.hand_on_lock() {
+            let mut has_changed = self.run_transaction_actions();
+            if self.transactions.needs_gate(self.env.now) {
+                let is_working = self.progress.is_writer_working(&self.env);
+                let gate = self.with_writer(|writer, cx| writer.gate(cx, is_working));
+                has_changed |= self.with_transactions(|table, cx| table.admit(cx, &gate));
+            }
+            if !has_changed && !self.transactions.has_work() {
                 break;
             }
-        }
-    }
-
-    /// Gives the lock to the next transaction if its last holder has just left a workspace for
-    /// that. Returns whether the table has changed.
-    fn hand_on_lock(&mut self) -> bool {
-        if self.transactions.can_hand_on(&self.env.limits)
-            && let Some(shard) = self.env.policy.shard
-            && let Some(request) = self.with_writer(Writer::next_successor)
-        {
-            self.with_transactions(|table, cx| table.lock(cx, shard, request));
-            return true;
-        }
-        self.transactions.end_handover();
-        self.run_transaction_actions()
-    }
-
-    fn transaction_deadline(&self) -> Option<Time> {
-        if self.transactions.is_empty() {
-            None
-        } else {
-            self.transactions.next_deadline(&self.transaction_context())
         }
     }
 
@@ -1627,18 +1667,13 @@ impl Shard {
         call(progress, &mut ProgressContext { raft, env, copy, writer, transactions, reads });
     }
 
-    fn transaction_context(&self) -> TransactionContext<'_> {
-        let Self { env, raft, copy, writer, handover, transactions, .. } = self;
-        transaction_context(env, raft, copy, writer, handover, transactions)
-    }
-
     /// Calls the transactions, and leaves their actions queued.
     fn lend_transactions<T>(
         &mut self,
         call: impl FnOnce(&mut Transactions, &TransactionContext) -> T,
     ) -> T {
-        let Self { env, raft, copy, writer, handover, transactions, .. } = self;
-        let cx = transaction_context(env, raft, copy, writer, handover, transactions);
+        let Self { env, raft, copy, writer, handover, transactions, grace, .. } = self;
+        let cx = transaction_context(env, raft, copy, (writer, handover, grace));
         call(transactions, &cx)
     }
 
@@ -1674,13 +1709,12 @@ impl Shard {
                     let at = self.copy.position();
                     self.reads.confirm_leadership_for(WriteBatch::single(at, &request, outcome));
                 }
-                Action::Enqueue(request) => {
+                Action::Write(request) => {
                     self.with_writer(|writer, cx| writer.enqueue_write(cx, request))
                 }
                 Action::Dequeue(id) => self.writer.dequeue(id),
-                Action::Requeue(request) => {
-                    self.with_writer(|writer, cx| writer.retry_first(cx, request))
-                }
+                Action::Retry(request) => self.route(request),
+                Action::LockTaken => self.with_writer(Writer::on_lock_taken),
                 Action::Query(read) => self.with_reads(|reads, cx| reads.queue_read(cx, read)),
                 Action::PrivateStep(None, read) => self.reads.wait_for(Index::ZERO, read),
                 Action::PrivateStep(Some(index), read) => {

@@ -100,9 +100,9 @@ impl Progress {
         }
     }
 
-    /// Whether a transaction that is open or making progress holds the write lock.
-    pub(super) fn is_write_locked(&self, env: &Environment, transactions: &Transactions) -> bool {
-        transactions.is_locked() || env.now < self.writer_busy_until
+    /// Whether a write that is making progress has the engine's writer.
+    pub(super) fn is_writer_working(&self, env: &Environment) -> bool {
+        env.now < self.writer_busy_until
     }
 
     /// Handles the answer to a probe.

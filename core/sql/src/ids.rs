@@ -73,6 +73,25 @@ pub struct TransactionId {
     pub user: UserId,
 }
 
+/// The place of a transaction among those that have held the write lock or the end of a table. After a
+/// failover, they are replayed in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Grant {
+    /// The term of the owner that has made it.
+    pub term: Term,
+    /// Increases within that term.
+    pub number: u64,
+}
+
+impl Grant {
+    /// Follows all others.
+    pub const LAST: Self = Self { term: Term(u64::MAX), number: u64::MAX };
+}
+
+/// Identifies a connection of a failover client in its cluster. The server chooses it at random.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClientConnection(pub u64);
+
 /// The server on which a transaction is open.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Home {

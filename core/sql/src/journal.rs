@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_raft::ids::ClusterSecret;
 use serde::{Deserialize, Serialize};
 
+use super::classify::StatementKind;
 use super::error::{RequestError, SqlError};
 use super::inputs::Inputs;
 use super::response::{Outcome, Reply, Response};
@@ -110,6 +111,15 @@ impl Journal {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The steps that may have an effect. They suffice on the state on which the journal has run.
+    #[must_use]
+    pub fn without_queries(&self) -> Self {
+        let has_effect = |step: &&JournalStep| {
+            step.transaction.statements().iter().any(|it| it.kind() != StatementKind::Query)
+        };
+        Vec::from_iter(self.steps.iter().filter(has_effect).cloned()).into()
     }
 
     /// Whether the inputs of all steps were drawn by an engine of the cluster with this secret.

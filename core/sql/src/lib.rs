@@ -33,8 +33,8 @@ mod value;
 pub use classify::{BeginMode, SavepointCommand, StatementKind, resized_table};
 pub use error::{Applied, Failover, Loss, RequestError, SqlError, SqlErrorKind};
 pub use ids::{
-    ConsistencyToken, Home, IdempotencyKey, Position, SessionId, ShardId, TransactionId,
-    TransactionKey, UserId,
+    ClientConnection, ConsistencyToken, Grant, Home, IdempotencyKey, Position, SessionId, ShardId,
+    TransactionId, TransactionKey, UserId,
 };
 pub use inputs::{Inputs, random_stream};
 pub use journal::{Digest, Journal, JournalStep};

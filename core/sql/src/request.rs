@@ -7,7 +7,7 @@ use quorate_raft::ids::{Index, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::ids::{
-    ConsistencyToken, IdempotencyKey, Position, SessionId, TransactionId, TransactionKey,
+    ConsistencyToken, Grant, IdempotencyKey, Position, SessionId, TransactionId, TransactionKey,
 };
 use super::journal::Journal;
 use super::value::Statements;
@@ -85,6 +85,10 @@ pub enum Op {
     /// Shows that the process behind an idle transaction is still running, so that it may keep the write
     /// lock for longer. Takes no statements, and has no other effect.
     KeepAlive(TransactionId),
+    /// From the server of a failover client, whose connection has closed. The transactions that were last
+    /// used on it soon lose their locks, unless the client reports on another connection. Never before
+    /// [`SAFE_DEFAULTS`](quorate_raft::version::ClusterVersion::SAFE_DEFAULTS).
+    Disconnected,
 }
 
 /// The kind of an interactive transaction.
@@ -119,6 +123,9 @@ pub struct Resume {
     pub origin: Origin,
     /// The steps so far.
     pub journal: Journal,
+    /// The grant of the last response, if that had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grant: Option<Grant>,
 }
 
 /// Ties a transaction to the content on which it began.
@@ -245,6 +252,7 @@ impl Op {
             | Self::Rollback(_)
             | Self::Abandon(_)
             | Self::KeepAlive(_)
+            | Self::Disconnected
             | Self::Spool(_) => false,
         }
     }
@@ -253,7 +261,8 @@ impl Op {
     /// Refusing it under load would keep resources in use that others wait for.
     #[must_use]
     pub fn is_essential(&self) -> bool {
-        self.transaction().is_some() || matches!(self, Self::Abandon(_) | Self::Spool(_))
+        self.transaction().is_some()
+            || matches!(self, Self::Abandon(_) | Self::Disconnected | Self::Spool(_))
     }
 
     /// The request's idempotency key, if it has one.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::error::{Loss, RequestError, SqlError};
-use super::ids::{Position, SessionId, ShardId, TransactionId};
+use super::ids::{Grant, Position, SessionId, ShardId, TransactionId};
 use super::inputs::Inputs;
 use super::state::StateChange;
 use super::value::Rows;
@@ -35,7 +35,7 @@ impl Outcome {
     /// The response that reports this outcome. `success` builds its reply from the rows.
     pub fn respond(self, success: impl FnOnce(Vec<Rows>) -> Reply) -> Response {
         let reply = self.result.map_or_else(|error| Reply::Failed(error.into()), success);
-        Response { reply, state: self.state, shard: None, inputs: None, predecessors: None }
+        Response { state: self.state, ..reply.into() }
     }
 }
 
@@ -52,9 +52,13 @@ pub struct Response {
     pub shard: Option<ShardId>,
     /// The inputs of a step at the owner, for its [`JournalStep`](super::JournalStep).
     pub inputs: Option<Arc<Inputs>>,
-    /// For the beginning, a step or the rollback of a transaction that runs on the changes of
-    /// others.
+    /// Only from an owner of release 0.3, during an upgrade: for the beginning, a step or the rollback of a
+    /// transaction that runs on the pending changes of others.
     pub predecessors: Option<Predecessors>,
+    /// For the beginning or a step of a failover client's transaction, while that holds the write lock or the
+    /// end of a table. Never before [`SAFE_DEFAULTS`](quorate_raft::version::ClusterVersion::SAFE_DEFAULTS).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grant: Option<Grant>,
 }
 
 /// The state of the transactions that have handed the write lock on to a transaction, before their
@@ -96,7 +100,7 @@ impl PendingReads {
 
 impl From<Reply> for Response {
     fn from(reply: Reply) -> Self {
-        Self { reply, state: None, shard: None, inputs: None, predecessors: None }
+        Self { reply, state: None, shard: None, inputs: None, predecessors: None, grant: None }
     }
 }
 

@@ -1,8 +1,8 @@
 /* Reports the rows that a statement on a private connection reads: see `reads.rs` in `io/sqlite`.
 **
-** The body of each WHERE loop starts with an OP_Noop per table, with the loop's cursor in P1 and the
-** table in P4. Only rows that satisfy the WHERE clause get there. The program is otherwise that of any
-** other connection, so it has the same results.
+** The body of each WHERE loop starts with an OP_Noop per table, with the cursor in P1, whether one row
+** at most can match in P3, and the table in P4. Only rows that satisfy the WHERE clause get there. The
+** program is otherwise that of any other connection, so it has the same results.
 */
 
 /* A row whose primary key has more columns than this is not reported. */

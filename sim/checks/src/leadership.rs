@@ -204,7 +204,7 @@ mod tests {
         let mut leadership = leadership();
         let message = |body| Message { term: Term(2), body };
         leadership.record_message(NodeId(2), &message(Body::Appended { matched: Index(5) }), 150);
-        let heartbeat = message(Body::Heartbeat { commit: Index(5), round: 1 });
+        let heartbeat = message(Body::Heartbeat { commit: Index(5), round: 1, has_locks: false });
         leadership.check_own_message(NodeId(2), &heartbeat).expect("it has the entry");
         let result = leadership.check_own_message(NodeId(3), &heartbeat);
         assert_violates(result, "heartbeat-commits-unmatched");

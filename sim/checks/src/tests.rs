@@ -351,20 +351,25 @@ fn detects_uncommitted_and_regressing_snapshots() {
 fn detects_messages_sent_before_their_state_is_durable() {
     let mut fixture = three_voters();
     fixture.write(2, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]).expect("valid");
-    let vote = fixture.send_raft(2, 3, 2, Body::VoteReply { granted: true, silence_ms: None });
+    let vote = fixture.send_raft(
+        2,
+        3,
+        2,
+        Body::VoteReply { granted: true, silence_ms: None, has_locks: false },
+    );
     assert_violates(vote, "vote-not-durable");
     let request = Body::Vote { last_index: Index(2), last_term: Term(1), transfer: false };
     assert_violates(fixture.send_raft(2, 3, 2, request), "vote-not-durable");
     let matched = fixture.send_raft(2, 3, 1, Body::Appended { matched: Index(3) });
     assert_violates(matched, "append-not-durable");
-    let heartbeat = Body::Heartbeat { commit: Index::ZERO, round: 1 };
+    let heartbeat = Body::Heartbeat { commit: Index::ZERO, round: 1, has_locks: false };
     assert_violates(fixture.send_raft(2, 3, 2, heartbeat), "term-not-durable");
     fixture
-        .send_raft(2, 3, 2, Body::VoteReply { granted: false, silence_ms: None })
+        .send_raft(2, 3, 2, Body::VoteReply { granted: false, silence_ms: None, has_locks: false })
         .expect("a rejection needs no durable state");
     while fixture.disks.get_mut(Fixture::dir(2)).sync().is_some() {}
     fixture
-        .send_raft(2, 3, 2, Body::VoteReply { granted: true, silence_ms: None })
+        .send_raft(2, 3, 2, Body::VoteReply { granted: true, silence_ms: None, has_locks: false })
         .expect("durable now");
     fixture.send_raft(2, 3, 2, Body::Appended { matched: Index(3) }).expect("durable now");
 }
@@ -375,14 +380,19 @@ fn detects_double_vote_after_a_directory_rollback() {
     let before = fixture.directory(2).durable.clone();
     fixture.store(2, vec![hard(2, Some(3), 0)]);
     fixture
-        .send_raft(2, 3, 2, Body::VoteReply { granted: true, silence_ms: None })
+        .send_raft(2, 3, 2, Body::VoteReply { granted: true, silence_ms: None, has_locks: false })
         .expect("durable");
     let directory = fixture.disks.get_mut(Fixture::dir(2));
     let backup = directory.to_backup();
     directory.restore(crate::disk::DirectoryBackup { state: before, appends: 0, ..backup });
     directory.votes.clear();
     fixture.store(2, vec![hard(2, Some(1), 0)]);
-    let again = fixture.send_raft(2, 1, 2, Body::VoteReply { granted: true, silence_ms: None });
+    let again = fixture.send_raft(
+        2,
+        1,
+        2,
+        Body::VoteReply { granted: true, silence_ms: None, has_locks: false },
+    );
     assert_violates(again, "voted-twice");
 }
 

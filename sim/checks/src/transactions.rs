@@ -4,7 +4,7 @@
 //! depends neither on the owner's journal nor on its engine.
 
 use quorate_node::engine::memory::RowChange;
-use quorate_node::sql::{Position, Predecessors, Response, Rows, Statement, Value};
+use quorate_node::sql::{Position, Rows, Statement, Value};
 use quorate_node::{Index, Term};
 
 use super::content::ShardContent;
@@ -21,11 +21,6 @@ pub struct Transcript {
     /// The owner's term, and the shard's progress, when the client learned that it had begun.
     begun: Option<(Term, ShardProgress)>,
     statements: Vec<(Statement, Rows)>,
-    /// Whether the owner has handed it the lock while earlier commits were pending.
-    is_successor: bool,
-    /// The first statement whose result may contain their changes, until the owner says that they
-    /// have committed.
-    first_pending: Option<usize>,
 }
 
 /// How a transaction has ended.
@@ -53,32 +48,6 @@ impl Transcript {
         self.begun = term.map(|term| (term, progress));
     }
 
-    /// Notes what a response says about the transaction's predecessors. Call before
-    /// [`Self::record`].
-    pub fn record_predecessors(&mut self, response: &Response) {
-        match response.predecessors {
-            Some(Predecessors::Pending) if !response.reply.completes_step() => {}
-            Some(Predecessors::Pending) => {
-                self.is_successor = true;
-                self.first_pending.get_or_insert(self.statements.len());
-            }
-            None if !response.reply.completes_step() => {}
-            Some(Predecessors::Committed) | None => self.first_pending = None,
-        }
-    }
-
-    /// Whether it has results that may never commit, and its client has not been told otherwise.
-    pub fn has_pending_results(&self) -> bool {
-        self.first_pending.is_some()
-    }
-
-    /// The part whose results the owner has not marked as pending, or has confirmed since.
-    fn confirmed(&self) -> Self {
-        let mut confirmed = self.clone();
-        confirmed.statements.truncate(self.first_pending.unwrap_or(usize::MAX));
-        confirmed
-    }
-
     /// Appends statements that have succeeded.
     pub fn record(&mut self, statements: Vec<Statement>, results: &[Rows]) {
         self.statements.extend(statements.into_iter().zip(results.iter().cloned()));
@@ -96,7 +65,13 @@ impl Transcript {
     }
 
     /// The changes that the statements make to `state`, if they have the recorded results there.
-    fn replay(&self, history: &RowHistory, state: usize) -> Option<Vec<RowChange>> {
+    /// Unless the transaction `has_committed`, a generated id may follow those of commits that have failed.
+    fn replay(
+        &self,
+        history: &RowHistory,
+        state: usize,
+        has_committed: bool,
+    ) -> Option<Vec<RowChange>> {
         let mut changes = Vec::<RowChange>::new();
         for (statement, seen) in &self.statements {
             let row = |table: &str, key: i64| {
@@ -137,7 +112,7 @@ impl Transcript {
                         let stored = history.keys(table).rfind(|key| row(table, *key).is_some());
                         own.chain(stored).max().map_or(1, |largest| largest + 1)
                     };
-                    if table == GENERATED && key != next() {
+                    if table == GENERATED && (key < next() || has_committed && key > next()) {
                         return None;
                     }
                     (Vec::new(), Some((table, key, statement.args.last()?.clone())))
@@ -157,14 +132,9 @@ impl Transcript {
         Some(changes)
     }
 
-    /// Whether the entry at `index`, or a later one, leaves a state on which the results hold. A
-    /// successor sees the state after its last predecessor, whose entry may go on with other
-    /// transactions.
+    /// Whether the entry at `index`, or a later one, leaves a state on which the results hold.
     fn holds_since(&self, history: &RowHistory, index: Index) -> bool {
-        let holds = |state| self.replay(history, state).is_some();
-        let mut within_entries = history.changes_from(history.state_at(index));
-        history.states_since(index).any(holds)
-            || self.is_successor && within_entries.any(|(state, _)| holds(state))
+        history.states_since(index).any(|state| self.replay(history, state, false).is_some())
     }
 
     fn check_commit(&self, content: &ShardContent, at: Position) -> CheckResult {
@@ -174,7 +144,7 @@ impl Transcript {
             return ensure(self.holds_since(history, acknowledged), "stale-transaction", describe);
         }
         let is_serial = history.states_in(at.index).any(|(state, committed)| {
-            self.replay(history, state).is_some_and(|changes| committed.starts_with(&changes))
+            self.replay(history, state, true).is_some_and(|changes| committed.starts_with(&changes))
         });
         ensure(is_serial, "not-serializable", describe)?;
         let Some((_, begun)) = self.begun.filter(|(term, _)| *term == at.term) else {
@@ -192,8 +162,8 @@ impl Checks {
     ///   generated id must follow the largest one at that point.
     /// - `stale-transaction`: no state that includes the writes acknowledged before its `BEGIN` gives
     ///   its results, although it committed or its owner was current.
-    /// - `inconsistent-snapshot`: it did not commit, and no committed state gives its results. Only
-    ///   those are exempt that were marked as [pending](Predecessors::Pending) and never confirmed.
+    /// - `inconsistent-snapshot`: it did not commit, and no committed state gives its results. That
+    ///   includes any dirty read. Only a generated id may be larger than it would be there.
     /// - `needless-conflict`: it had a conflict although no commit could have caused one.
     /// - `transaction-outlives-restore`.
     pub fn check_transcript(
@@ -212,11 +182,17 @@ impl Checks {
                 let overlaps = content.position().index > transcript.before.acknowledged;
                 let last = content.rows.keys(GENERATED).next_back();
                 let is_overtaken = transcript.generated_ids().any(|id| Some(id) <= last);
-                ensure(overlaps && (!is_blind || is_overtaken), "needless-conflict", describe)?;
+                // Its first id follows that of a commit that has failed.
+                let is_ahead =
+                    transcript.generated_ids().next().is_some_and(|id| id > last.unwrap_or(0) + 1);
+                ensure(
+                    is_ahead || overlaps && (!is_blind || is_overtaken),
+                    "needless-conflict",
+                    describe,
+                )?;
             }
             Ending::Other => {}
         }
-        let transcript = transcript.confirmed();
         let is_consistent = transcript.holds_since(&content.rows, Index::ZERO);
         ensure(is_consistent, "inconsistent-snapshot", describe)?;
         let is_current = transcript.holds_since(&content.rows, transcript.before.acknowledged);

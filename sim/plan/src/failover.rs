@@ -101,6 +101,9 @@ pub struct FailoverPlan {
     pub register_max: usize,
     /// The numbers of the databases whose default reads are linearizable throughout the run.
     pub linearizable: Vec<u8>,
+    /// If set, the bank's applications run only transfers that take the lock and generate an id. None may
+    /// fail from this time on, in nanoseconds.
+    pub never_fails_from: Option<u64>,
 }
 
 impl FailoverPlan {

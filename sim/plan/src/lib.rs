@@ -25,6 +25,7 @@ pub mod random;
 mod scenario;
 mod schedule;
 mod sessions;
+mod single_failures;
 pub mod tables;
 mod targeted;
 mod upgrade;

@@ -12,7 +12,7 @@ use super::placement::PlacementPlan;
 use super::{AppWorkload, DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
 use crate::random::{RngStream, SimRng};
 
-/// The category of faults in a run. Except in a dense, repair or liveness run, the
+/// The category of faults in a run. Except in a failover, dense, repair or liveness run, the
 /// rest of the seed's plan is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -31,6 +31,8 @@ pub enum Profile {
     Client,
     /// Contending transactions under crashes, partitions, restores and resyncs.
     Transaction,
+    /// One server fails at a time, and no transaction of a failover client may.
+    Failover,
     /// Three servers and one busy shard, with several brief faults per second.
     Dense,
     /// Three servers that must repair a copy, a log or a transaction about once a second.
@@ -46,7 +48,7 @@ pub enum Profile {
 
 impl Profile {
     /// All profiles with their names.
-    pub const ALL: [(Self, &'static str); 12] = [
+    pub const ALL: [(Self, &'static str); 13] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
         (Self::Disk, "disk"),
@@ -54,6 +56,7 @@ impl Profile {
         (Self::Placement, "placement"),
         (Self::Client, "client"),
         (Self::Transaction, "transaction"),
+        (Self::Failover, "failover"),
         (Self::Dense, "dense"),
         (Self::Repair, "repair"),
         (Self::Liveness, "liveness"),
@@ -79,6 +82,7 @@ impl Profile {
             Self::Upgrade => {
                 return Plan { upgrade: Some(Default::default()), ..Self::Swarm.draw(seed) };
             }
+            Self::Failover => return Plan::single_failures(seed),
             Self::Repair => return Plan::repair(seed),
             Self::Liveness => return Plan::liveness(seed),
             Self::Placement => {
@@ -166,6 +170,7 @@ impl Profile {
             | Self::Dense
             | Self::Repair
             | Self::Liveness
+            | Self::Failover
             | Self::Crash
             | Self::Churn
             | Self::Placement

@@ -38,7 +38,7 @@ pub(super) struct Campaign {
     #[arg(long, value_parser = shard, default_value = "1/1")]
     shard: (u64, u64),
     /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair,
-    /// liveness, upgrade or swarm.
+    /// liveness, failover, upgrade or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
     /// Run every seed twice and check that all events are identical.

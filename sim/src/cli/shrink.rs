@@ -30,7 +30,7 @@ pub(super) struct RunSelector {
     #[command(flatten)]
     source: Source,
     /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair,
-    /// liveness, upgrade or swarm.
+    /// liveness, failover, upgrade or swarm.
     #[arg(long, default_value = "swarm", conflicts_with = "case")]
     profile: Profile,
 }
@@ -74,7 +74,7 @@ pub(super) struct Schedule {
     #[arg(long)]
     seed: u64,
     /// Fault profile: crash, partition, disk, churn, placement, client, transaction, dense, repair,
-    /// liveness, upgrade or swarm.
+    /// liveness, failover, upgrade or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
     /// Write the case to this file instead of standard output.

@@ -188,6 +188,7 @@ impl AckKind {
             | Op::Rollback(_)
             | Op::Abandon(_)
             | Op::KeepAlive(_)
+            | Op::Disconnected
             | Op::Spool(_) => Self::NoWrite,
         }
     }

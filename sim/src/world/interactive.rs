@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_node::connection::{Connection, ConnectionError};
 use quorate_node::shard::ShardLimits;
 use quorate_node::sql::{
-    Consistency, Loss, Op, Predecessors, Reply, Request, RequestError, Response, Rows, Statement,
-    Statements, StepCount, TransactionId, TransactionKey, TransactionMode,
+    Consistency, Loss, Op, Reply, Request, RequestError, Response, Rows, Statement, Statements,
+    StepCount, TransactionId, TransactionKey, TransactionMode,
 };
 
 use super::World;
@@ -184,16 +184,6 @@ impl Transfer {
             }
         };
         Some((op, Statements::default()))
-    }
-
-    /// Reports `uncommitted-read` if a response depends on pending commits although it is an error,
-    /// or the transaction has no reason to hold the lock.
-    fn check_pending_results(&self, response: &Response) -> CheckResult {
-        let may_hold_lock =
-            self.mode != TransactionMode::Concurrent || self.generates_ids || !self.is_blind;
-        let is_allowed = response.predecessors != Some(Predecessors::Pending)
-            || may_hold_lock && response.reply.error().is_none();
-        ensure(is_allowed, "uncommitted-read", || format!("{self:?} gets {response:?}"))
     }
 
     /// Checks the rows of a read. Returns false if the account does not exist.
@@ -452,10 +442,6 @@ impl World {
     ) -> CheckResult {
         let transfers = &mut self.clients.transactions;
         let Some(transfer) = transfers.open.get_mut(&client_index) else { return Ok(()) };
-        if let Some(response) = response {
-            transfer.transcript.record_predecessors(response);
-            transfer.check_pending_results(response)?;
-        }
         match response.map(|response| &response.reply) {
             Some(&Reply::Began { transaction, .. }) => {
                 transfer.transaction = Some(transaction);
@@ -544,13 +530,6 @@ impl World {
             if speaks_for_all && call::denies_commit(error) {
                 self.checks.record_uncommitted_key(transfer.shard, transfer.key);
             }
-        }
-        let is_rolled_back = transfer.stage == Stage::Rollback && result.is_ok();
-        // After a failed statement, the application knows that the transaction's results are void.
-        if is_rolled_back && transfer.connection.is_some() && !transfer.has_failed_step {
-            ensure(!transfer.transcript.has_pending_results(), "unconfirmed-rollback", || {
-                format!("{transfer:?}")
-            })?;
         }
         let is_open = transfer.connection.as_ref().is_none_or(Connection::in_transaction);
         match (transfer.stage, &result) {

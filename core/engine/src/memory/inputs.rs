@@ -1,8 +1,8 @@
-//! Random numbers for the in-memory engine.
+//! Random numbers and generated keys for the in-memory engine.
 
 use std::sync::Arc;
 
-use crate::{InputSource, SqlLimits};
+use crate::{Fingerprint, InputSource, SqlLimits, TableEnd};
 use quorate_sql::{Inputs, Statements};
 
 /// The sources of inputs, which the writer and the workspaces of a copy share.
@@ -10,6 +10,8 @@ use quorate_sql::{Inputs, Statements};
 pub(super) struct Sources {
     /// The number of nonces drawn.
     nonces: u64,
+    /// During a step in a workspace: its [`PrivateOptions::ends`](crate::PrivateOptions::ends).
+    pub ends: Vec<TableEnd>,
 }
 
 /// The inputs of one step or transaction.
@@ -43,6 +45,12 @@ impl Generator<'_> {
             (u128::from(self.term) << 64 | u128::from(self.sources.nonces)).to_le_bytes()
         });
         i64::from_le_bytes(bytes)
+    }
+
+    /// The key of a new row in `table`, whose largest one is `last`.
+    pub(super) fn key_after(&self, table: &str, last: Option<i64>) -> i64 {
+        let end = self.sources.ends.iter().find(|end| end.key == Fingerprint::end_of(table));
+        last.max(end.map(|end| end.last)).map_or(1, |last| last.saturating_add(1))
     }
 
     pub(super) fn finish(self, step: &Statements) -> Option<Arc<Inputs>> {

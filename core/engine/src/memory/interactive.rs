@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 16;
 /// The state of an open interactive transaction, in the writer or in a workspace.
 #[derive(Clone, Debug)]
 pub(super) struct Interactive {
-    limits: SqlLimits,
+    pub limits: SqlLimits,
     /// Remaining result budget of the current step, in bytes.
     results_left: usize,
     pub changes: Vec<Change>,
@@ -89,6 +89,7 @@ impl MemoryEngine {
     pub(super) fn step_interactive(&mut self, step: &Work) -> Result<StepResult, Fault> {
         let mut open = self.interactive.take().ok_or(not_open("step"))?;
         open.changes = self.open.take().unwrap_or_default();
+        open.limits = step.limits(&open.limits);
         let (tables, sources) = (&mut self.tables, &mut self.sources);
         let result = match step.journal().map(|journal| open.repeat((tables, sources), journal)) {
             Some(Err(error)) => StepResult::lost(error),

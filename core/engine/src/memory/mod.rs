@@ -366,7 +366,7 @@ impl MemoryEngine {
             let context = (limits.rights, &mut self.sources.unrecorded(limits));
             return sql::run(&mut self.tables, transaction, context, changes);
         };
-        let mut open = Interactive::new(limits);
+        let mut open = Interactive::new(&transaction.limits(limits));
         let repeated = open.repeat((&mut self.tables, &mut self.sources), journal);
         *changes = open.changes;
         repeated.map(|()| Vec::new())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::inputs::Generator;
 use super::{Change, Tables};
-use crate::WriteRights;
+use crate::{Fingerprint, WriteRights};
 use quorate_sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Statements, Value};
 
 /// The words of an `INSERT` that follow the table name.
@@ -69,6 +69,34 @@ pub(super) fn selected_rows<'t>(tables: &'t Tables, statement: &Statement) -> Ve
     rows.range(keys).map(|(key, _)| (name.as_str(), *key)).collect()
 }
 
+/// The change that could alter the result of a statement that has run on `tables`, apart from its
+/// generated key. See [`Touched::depends_on`](crate::Touched::depends_on).
+pub(super) fn dependency(tables: &Tables, statement: &Statement) -> Option<Fingerprint> {
+    let words = words(&statement.sql);
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    let exists = |name: &str, key| tables.get(name).is_some_and(|rows| rows.contains_key(key));
+    Some(match (words.as_slice(), statement.args.as_slice()) {
+        (["select", "random", ..] | ["insert", "into", _, "(", "v", ")", ..], _) => return None,
+        // An update that leaves the value as it is does not count as a change here.
+        (["update", name, "set", "v", "=", "v", .., "?"], [amount, Value::Integer(key)])
+            if *amount != Value::Integer(0) && exists(name, key) =>
+        {
+            Fingerprint::removals_from(name)
+        }
+        (["select", "v", "from", name, ..], [Value::Integer(key)])
+        | (["update", name, ..], [_, Value::Integer(key), ..])
+            if exists(name, key) =>
+        {
+            Fingerprint::of((name, key))
+        }
+        (["select", "v", "from", name, ..] | ["select", _, ",", _, "from", name, ..], _)
+        | (["update", name, ..] | ["insert" | "delete", "into" | "from", name, ..], _) => {
+            Fingerprint::content_of(name)
+        }
+        _ => Fingerprint::ANYTHING,
+    })
+}
+
 type Failure = (SqlErrorKind, i32, String);
 
 fn execute_statement(
@@ -113,7 +141,7 @@ fn execute_statement(
         }
         ["insert", "into", name, "(", "v", ")", "values", "(", "?", ")"] => {
             let rows = tables.get(*name).ok_or_else(|| no_table(name))?;
-            let key = rows.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
+            let key = generator.key_after(name, rows.keys().next_back().copied());
             insert(tables, changes, name, (key, arg(0)), false)
         }
         [

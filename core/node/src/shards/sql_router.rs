@@ -64,7 +64,7 @@ use crate::time::Time;
 use crate::transfer::CopyState;
 use crate::wire;
 use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
-use crate::{Output, State};
+use crate::{ClusterVersion, Output, State};
 
 /// The retry interval for a request that found no server to run it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -198,7 +198,16 @@ impl SqlRouter {
     /// The names in the request are resolved here, and its transaction is tied to its user. A peer
     /// to which it is forwarded repeats neither.
     pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: Request<Work>) {
-        let Request { database, shard, mut op, transaction, timeout } = request;
+        let Request { database, shard, mut op, mut transaction, timeout } = request;
+        // Only transactions have a use for the connection, and release 0.3 has none.
+        let has_gate =
+            cx.cluster_config.is_some_and(|it| it.cluster_version >= ClusterVersion::SAFE_DEFAULTS);
+        if !has_gate || !op.is_essential() && op.begins().is_none() {
+            transaction.connection = None;
+        }
+        if op == Op::Disconnected && transaction.connection.is_none() {
+            return cx.out.push_back(Output::SqlReply { id, response: Reply::EMPTY.into() });
+        }
         // A node that is shutting down accepts no new work, but lets open transactions finish and
         // spooled results be read.
         let is_draining = cx.state == State::Leaving && op.is_essential();
@@ -480,6 +489,7 @@ impl SqlRouter {
         let (log, op) = (pending.log, pending.op.clone());
         let mut transaction = Statements::clone(&pending.transaction);
         let (caller, client) = (pending.transaction.caller.clone(), pending.transaction.client);
+        let connection = pending.transaction.connection;
         transaction.suspects = pending.suspicion.forwarded(is_relayed);
         self.set_location(cx.now, id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
@@ -497,6 +507,7 @@ impl SqlRouter {
             caller,
             client,
             may_relay: is_relayed,
+            connection,
         };
         if let Err(error) = send_sql(cx, link, &packet) {
             self.fail(cx, id, error);
@@ -814,10 +825,19 @@ impl SqlRouter {
                 self.last_id += 1;
                 let (id, log, op) = (self.last_id, pending.log, Op::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
-                let (transaction, caller, client) = Default::default();
+                let (transaction, caller, client, connection) = Default::default();
                 let may_relay = pending.is_relayed;
-                let packet =
-                    Packet::Sql { id, log, op, transaction, timeout_ms, caller, client, may_relay };
+                let packet = Packet::Sql {
+                    id,
+                    log,
+                    op,
+                    transaction,
+                    timeout_ms,
+                    caller,
+                    client,
+                    may_relay,
+                    connection,
+                };
                 cx.send_packet(link, &packet);
                 aborted("the server that runs the transaction did not respond in time")
             }

@@ -77,6 +77,10 @@ pub enum Packet {
         /// Whether the receiver is to pass the request on, once, because the sender cannot reach the
         /// server that has to run it.
         may_relay: bool,
+        /// See [`Work::connection`](crate::engine::Work::connection). Never before
+        /// [`SAFE_DEFAULTS`](crate::ClusterVersion::SAFE_DEFAULTS).
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        connection: Option<crate::sql::ClientConnection>,
     },
     /// A message of a snapshot transfer.
     Copy {

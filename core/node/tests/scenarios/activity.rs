@@ -219,8 +219,12 @@ fn cancelled_work_is_listed_until_the_engine_has_stopped_it() {
         assert!(world[0].sql_replies[&request].error().is_some(), "{mode:?}");
         assert!(!world[0].supervision.is_empty(), "{mode:?} is interrupted at once");
         let [(_, stopping)] = &list(&mut world, 0)[..] else { panic!("{mode:?}") };
-        let state = ActivityState::Stopping;
-        assert_eq!(*stopping, Activity { state, age: stopping.age, ..running.1.clone() });
+        // A workspace that is still running does not need the lock.
+        let (state, holds_lock) = (ActivityState::Stopping, running.1.holds_lock && mode.is_none());
+        assert_eq!(
+            *stopping,
+            Activity { state, holds_lock, age: stopping.age, ..running.1.clone() }
+        );
         world.run(SECOND * 5);
         assert_eq!(list(&mut world, 0), []);
         // Not earlier, or a rollback would overtake the statement.

@@ -39,14 +39,14 @@ fn increments_and_inserts_of_other_keys_do_not_conflict_and_commit_in_one_batch(
     db.write(sql("DELETE FROM t WHERE k = ?", &[4]));
     db.write(insert(7));
     assert_eq!(db.rows(), [(1, 1), (2, 1), (3, 30), (7, 1)]);
+    assert_eq!(db.counters().waits, 0);
     let blocker = db.begin(Exclusive);
     let commits = [2, 0, 1].map(|number| db.send_commit(txns[number]));
     db.roll_back(blocker);
     let positions = commits.map(|commit| db.reply(commit).applied_at().unwrap());
     assert_eq!(positions, [positions[0]; 3]);
     assert_eq!(db.rows(), [(1, 31), (2, 1), (3, 30), (4, 1), (5, 1), (6, 1), (7, 1)]);
-    let counters = db.counters();
-    assert_eq!((counters.concurrent_commits, counters.waits, db.workspaces()), (3, 0, 0));
+    assert_eq!((db.counters().concurrent_commits, db.workspaces()), (3, 0));
 }
 
 #[test]
@@ -296,9 +296,12 @@ fn transactions_that_keep_conflicting_take_the_lock_for_a_while() {
     assert_eq!(db.step(txn, add(2, 1)), Ok(None));
     db.commit(txn);
     assert_eq!(db.answer(rival), Ok(None));
-    db.world.run(SECOND);
+    for _ in 0..12 {
+        let txn = db.begin_with(Concurrent, &[select(1), add(2, 1)]);
+        db.commit(txn);
+    }
     db.begin_with(Concurrent, &[select(1), add(2, 1)]);
-    assert_eq!((db.lock_holder(), db.counters().conflict_escalations), (None, 1));
+    assert_eq!((db.lock_holder(), db.counters().conflict_escalations), (None, 13));
 }
 
 #[test]
@@ -568,12 +571,13 @@ fn workspace_is_closed_although_its_step_waits_for_a_reader() {
 }
 
 #[test]
-fn tentative_lock_holder_does_not_write_without_a_quorum() {
+fn holder_of_the_lock_stays_open_if_its_commit_finds_no_quorum() {
     let settings = Settings { write_quorum: QuorumRule::All, ..Settings::default() };
     let mut db = Clients::with(&settings, |_| {});
-    let txn = db.begin_with(Deferred, &[select(1)]);
+    let txn = db.begin_with(Deferred, &[select(1), set(1, 5)]);
     db.world.kill(3 - db.owner - db.at);
     db.world.run(SECOND * 2);
-    assert_eq!(db.lock_holder(), Some(txn));
-    assert_lost(&db.world.run_step(db.at, txn, set(1, 5)), "quorum");
+    let reply = db.world.commit(db.at, txn, None);
+    assert!(matches!(reply, Reply::Failed(RequestError::NoQuorum { .. })), "{reply:?}");
+    assert_eq!((db.lock_holder(), db.rows()), (Some(txn), vec![(1, 1), (2, 1)]));
 }

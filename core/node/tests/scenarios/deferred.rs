@@ -105,10 +105,11 @@ fn reader_whose_workspace_was_closed_never_sees_another_state() {
 fn slow_first_read_gives_up_the_lock_too() {
     let mut db = Clients::new();
     let txn = db.begin(Deferred);
-    db.world[db.owner].workspace_latency = SECOND * 2;
+    let latency = std::mem::replace(&mut db.world[db.owner].workspace_latency, SECOND * 2);
     let read = db.send_step(txn, select(1));
     db.write_after(set(1, 7), reader_patience());
     assert_eq!(value_of(&db.reply(read)), Ok(Some(7)));
+    db.world[db.owner].workspace_latency = latency;
     assert_eq!(db.step(txn, set(1, 8)), Ok(None));
     db.commit(txn);
     assert_eq!((db.rows(), db.workspaces()), (vec![(1, 8), (2, 1)], 0));
@@ -198,7 +199,7 @@ fn workers_that_mostly_find_nothing_take_turns_when_they_find_a_job() {
 fn clients_that_read_and_then_write_one_counter_all_succeed() {
     // With slow disks, the last client waits for longer than any patience.
     for sync_latency in [STEP, SECOND / 5] {
-        let mut db = Clients::new();
+        let mut db = Clients::new().patient();
         db.world.machines.iter_mut().for_each(|machine| machine.sync_latency = sync_latency);
         db.run_scripts(Deferred, read_then_write);
         assert_eq!((db.rows(), db.workspaces()), (vec![(1, 161), (2, 1)], 0));

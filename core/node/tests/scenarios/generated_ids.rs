@@ -16,7 +16,6 @@ fn with_other_table() -> Clients {
 
 #[test]
 fn inserts_take_turns_and_leave_no_gaps() {
-    reaches!(StepQueuedForTableEnd);
     for commits in [true, false] {
         let mut db = Clients::new();
         let (holder, waiter) = (db.begin_with(Concurrent, &[append(1)]), db.begin(Concurrent));
@@ -75,10 +74,10 @@ fn whatever_may_move_the_end_waits_for_its_holder_and_other_writes_pass() {
     for (rival, is_idle) in rivals.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let mut db = with_other_table().patient();
         let holder = db.begin_with(Concurrent, &[append(7)]);
-        let request = rival(&mut db);
-        assert!(db.waits(request, MOMENT));
         db.write(add(1, 1));
         db.write(append_to_other());
+        let request = rival(&mut db);
+        assert!(db.waits(request, MOMENT));
         // Its own turn at another table does not come after those that wait for it.
         assert_eq!(db.step(holder, append_to_other()), Ok(Some(2)));
         if is_idle {
@@ -161,13 +160,13 @@ fn request_for_the_lock_is_not_starved_and_closes_no_cycle() {
     assert!(db.waits(begin, MOMENT));
     let step = db.send_step(later, append_to_other());
     assert!(db.waits(step, MOMENT));
-    // Now the lock depends on that step.
-    let dependent = db.send_step(holder, append_to_other());
-    assert_eq!(db.answer(step), Ok(Some(1)));
-    db.commit(later);
-    assert_eq!(db.answer(dependent), Ok(Some(2)));
+    // Both wait for the holder, which must not wait behind them.
+    assert_eq!(db.step(holder, append_to_other()), Ok(Some(1)));
     db.commit(holder);
-    assert_eq!(db.answer(begin), Ok(None));
+    let exclusive = began(&db.reply(begin));
+    assert!(db.waits(step, MOMENT));
+    db.commit(exclusive);
+    assert_eq!(db.answer(step), Ok(Some(2)));
 }
 
 #[test]
@@ -178,7 +177,9 @@ fn inserts_in_opposite_orders_cost_one_conflict() {
     assert!(db.waits(blocked, MOMENT));
     assert_eq!(db.step(second, append(5)), Ok(Some(3)));
     db.commit(second);
-    assert_eq!(db.answer(blocked), CONFLICT);
+    assert_eq!(db.answer(blocked), Ok(Some(2)));
+    let commit = db.send_commit(first);
+    assert_eq!(db.answer(commit), CONFLICT);
     assert_eq!(db.rows().pop(), Some((3, 5)));
 }
 

@@ -258,6 +258,7 @@ pub(crate) fn forward(
         timeout_ms,
         caller: None,
         client: None,
+        connection: None,
         may_relay: false,
     };
     world.input(

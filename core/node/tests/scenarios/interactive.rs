@@ -195,10 +195,11 @@ fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
 #[test]
 fn orphaned_transaction_does_not_block_writes() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let begin = world.begin_op(Immediate);
+    let (blocker, begin) = (world.begin(owner, Immediate), world.begin_op(Immediate));
     let link = forward(&mut world, other, owner, (log, Work::default(), begin), 5000);
     // The forwarding node disconnects before it receives the transaction id.
     world.input(owner, Input::Cluster(ClusterInput::LinkDown { link }));
+    world.sql(owner, "demo", Op::Rollback(blocker), Work::default());
     let id = world.sql(owner, "demo", Op::Write, insert(1));
     let answered = |w: &World| w[owner].sql_replies.contains_key(&id);
     assert!(world.until(SECOND / 2, answered), "the write is blocked by an orphaned transaction");
@@ -380,4 +381,28 @@ fn confirmations_for_local_reads_do_not_keep_out_a_write() {
     assert!(world.leads(owner, log));
     world.sql(owner, "demo", Op::Read(Consistency::Linearizable), Work::default());
     assert_done(&write(&mut world, owner, insert(1)));
+}
+
+#[test]
+fn changes_of_the_static_owner_fail_no_transaction() {
+    for mode in [TransactionMode::Deferred, Immediate] {
+        let mut db = super::clients::Clients::new();
+        for pinned in [Some(db.at), Some(3 - db.at - db.owner), None, Some(db.owner)] {
+            let config = db.world.config(db.at);
+            let set = ConfigCommand::SetOwner {
+                name: "demo".to_owned(),
+                id: config.databases["demo"].id,
+                shard: "main".to_owned(),
+                owner: pinned.map(|at| config.name_of(db.world.id(at))),
+            };
+            db.world.command(db.at, Command::Change(set));
+            db.run_scripts(mode, |seen| match seen {
+                [_, _] => Some(super::clients::append(0)),
+                _ => super::clients::read_then_write(seen),
+            });
+            assert!(pinned.is_none_or(|at| at == owner(&db.world, db.log)));
+        }
+        let rows = db.rows();
+        assert_eq!((rows[0], rows.len()), ((1, 641), 642));
+    }
 }

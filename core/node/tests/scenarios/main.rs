@@ -34,6 +34,7 @@ mod fresh_reads;
 mod generated_ids;
 mod health;
 mod helpers;
+mod heuristics;
 mod idle;
 mod idle_shards;
 mod import;

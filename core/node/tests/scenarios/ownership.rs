@@ -21,7 +21,7 @@ fn send(world: &mut World, at: usize, caller: &Arc<Caller>, op: Op) -> Reply {
 fn requests_for(id: TransactionId) -> [Op; 4] {
     let (key, mode) = (TransactionKey(0), TransactionMode::Deferred);
     let (origin, journal) = (Origin::Session(SessionId::default()), Journal::default());
-    let resume = Arc::new(Resume { key, replaces: id, mode, origin, journal });
+    let resume = Arc::new(Resume { key, replaces: id, mode, origin, journal, grant: None });
     [Op::Step(id, 1), Op::Commit(id, 1, None, false), Op::Rollback(id), Op::Resume(resume)]
 }
 
@@ -88,7 +88,8 @@ fn session_belongs_to_its_user_across_restarts_and_a_failover() {
         let key = key(row.unsigned_abs());
         assert_denied(&send(world, other, &bob, Op::IdempotentWrite(key)));
         let own = began(&try_begin(world, other, &bob, TransactionMode::Exclusive));
-        assert_denied(&send(world, other, &bob, Op::Commit(own, 0, Some(key), false)));
+        world.query(other, "demo", Op::Step(own, 0), by(&bob, insert(9)));
+        assert_denied(&send(world, other, &bob, Op::Commit(own, 1, Some(key), false)));
         send(world, other, &bob, Op::Rollback(own));
         assert_done(&world.query(other, "demo", Op::IdempotentWrite(key), by(&ada, insert(row))));
         // Nor does he get the cached response.

@@ -4,7 +4,7 @@ use super::activity::{add_user, by};
 use super::clients::{Clients, MOMENT, add, append, select, value_of};
 use super::*;
 use quorate_node::sql::TransactionMode::{Concurrent, Deferred, Immediate};
-use quorate_node::sql::{Digest, JournalStep, Origin, Reply, Resume};
+use quorate_node::sql::{ClientConnection, Digest, Grant, JournalStep, Origin, Reply, Resume};
 
 /// A transaction as its client records it.
 struct Recorded {
@@ -12,6 +12,7 @@ struct Recorded {
     mode: TransactionMode,
     origin: Origin,
     steps: Vec<JournalStep>,
+    grant: Option<Grant>,
 }
 
 impl Recorded {
@@ -29,7 +30,7 @@ impl Recorded {
             let step = record(sql, await_reply(world, at, request));
             JournalStep { inputs: world[at].sql_inputs.get(&request).cloned(), ..step }
         });
-        Self { id, mode, origin, steps: steps.collect() }
+        Self { id, mode, origin, steps: steps.collect(), grant: None }
     }
 
     /// Begins a read-only transaction, and reads the rows 1 and 2 in separate steps.
@@ -44,13 +45,20 @@ impl Recorded {
             mode,
             origin,
             steps: vec![record(&select(1), first), record(&select(2), second)],
+            grant: None,
         }
     }
 
     fn resume_op(&self, key: quorate_node::sql::TransactionKey) -> Op {
         let journal = self.steps.clone().into();
-        let resume =
-            Resume { key, replaces: self.id, mode: self.mode, origin: self.origin, journal };
+        let resume = Resume {
+            key,
+            replaces: self.id,
+            mode: self.mode,
+            origin: self.origin,
+            journal,
+            grant: self.grant,
+        };
         Op::Resume(resume.into())
     }
 
@@ -311,4 +319,76 @@ fn resumed_transaction_ignores_the_result_from_its_previous_workspace() {
     db.roll_back(txn);
     db.world.run(SECOND * 2);
     assert_eq!(db.workspaces(), 0);
+}
+
+/// `sql` from a failover client on this connection.
+fn from_connection(number: u64, mut sql: Work) -> Work {
+    sql.connection = Some(ClientConnection(number));
+    sql
+}
+
+#[test]
+fn former_holders_replay_in_their_order_before_other_writers() {
+    reaches!(GracePeriod);
+    let mut db = Clients::new();
+    let mut holders = Vec::new();
+    for number in 0..2 {
+        let steps = [from_connection(number, append(7))];
+        let mut holder = Recorded::writer(&mut db.world, db.at, &steps);
+        holder.grant = holder.id.term().map(|term| Grant { term, number });
+        db.roll_back(holder.id);
+        holders.push(holder);
+    }
+    // Both have generated the id 3, so only the first to replay can have it.
+    db.world.kill(db.owner);
+    let batch = db.send(Op::Write, append(9));
+    let (log, survivors) = (db.log, [db.at, 3 - db.at - db.owner]);
+    db.world.wait(SECOND, |world| survivors.iter().any(|at| world.leads(*at, log)));
+    let [second, first] = [1, 0].map(|number| {
+        assert!(db.waits(batch, MOMENT * 2));
+        let key = db.world.begin_op(Immediate).begins().unwrap();
+        db.send(holders[number].resume_op(key), Work::default())
+    });
+    let txn = began(&db.reply(first));
+    db.world.steps.insert(txn, 1);
+    db.commit(txn);
+    assert_lost(&db.reply(second), "different results");
+    assert_eq!(value_of(&db.reply(batch)), Ok(Some(4)));
+}
+
+#[test]
+fn new_owner_waits_only_if_a_failover_client_has_had_a_transaction_lately() {
+    let pause = |connection: Option<u64>, idle: Duration| {
+        let mut db = Clients::new();
+        let step = connection.map_or(add(1, 1), |number| from_connection(number, add(1, 1)));
+        let txn = db.begin_with(Immediate, &[step]);
+        db.commit(txn);
+        db.world.run(idle);
+        db.world.kill(db.owner);
+        let (start, write) = (db.world.now, db.send(Op::Write, append(0)));
+        assert_done(&db.reply(write));
+        db.world.now.since(start)
+    };
+    let usual = pause(None, Duration::ZERO);
+    assert!(pause(Some(1), SECOND) < usual + MOMENT * 2);
+    let delay = pause(Some(1), Duration::ZERO).saturating_sub(usual);
+    assert!(delay > MOMENT * 4 && delay <= SECOND / 2, "{delay:?}");
+}
+
+#[test]
+fn closed_connection_frees_the_lock_unless_its_client_reports_on_another() {
+    reaches!(HolderDisconnected);
+    for (closed, reports, frees) in [(1, false, true), (1, true, false), (2, false, false)] {
+        let mut db = Clients::new();
+        let txn = db.begin_with(Immediate, &[from_connection(1, add(1, 1))]);
+        let write = db.send(Op::Write, add(1, 10));
+        db.send(Op::Disconnected, from_connection(closed, Work::default()));
+        assert!(db.waits(write, MOMENT * 4));
+        if reports {
+            db.send(Op::KeepAlive(txn), from_connection(3, Work::default()));
+        }
+        assert_eq!(db.waits(write, SECOND / 2 - MOMENT * 4), !frees);
+        assert_eq!(is_success(&db.world.commit(db.at, txn, None)), !frees);
+        assert_eq!(db.rows()[0], (1, if frees { 11 } else { 12 }));
+    }
 }

@@ -66,7 +66,7 @@ fn vote_does_not_count_as_a_pre_vote() {
     deliver(&mut net, B, 2, grant(3));
     assert_eq!(net.raft(A).role(), Role::PreCandidate);
     // Now a has two pre-votes for term 3 and two votes in term 2, which must not be combined.
-    deliver(&mut net, C, 2, Body::VoteReply { granted: true, silence_ms: None });
+    deliver(&mut net, C, 2, Body::VoteReply { granted: true, silence_ms: None, has_locks: false });
     assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
 }
 
@@ -105,7 +105,10 @@ fn votes_from_before_a_restart_are_ignored() {
         net.inject(
             voter,
             A,
-            Message { term: Term(2), body: Body::VoteReply { granted: true, silence_ms: None } },
+            Message {
+                term: Term(2),
+                body: Body::VoteReply { granted: true, silence_ms: None, has_locks: false },
+            },
         );
     }
     assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
@@ -250,13 +253,13 @@ fn vote_is_repeated_only_for_the_same_candidate() {
         net.inject(C, B, request.clone());
         assert_eq!(
             last_reply(&net, C),
-            Some(Body::VoteReply { granted: false, silence_ms: None }),
+            Some(Body::VoteReply { granted: false, silence_ms: None, has_locks: false }),
             "round {round}"
         );
         net.inject(A, B, request.clone());
         assert_eq!(
             last_reply(&net, A),
-            Some(Body::VoteReply { granted: true, silence_ms: None }),
+            Some(Body::VoteReply { granted: true, silence_ms: None, has_locks: false }),
             "round {round}"
         );
         net.lose_everything();
@@ -291,7 +294,7 @@ fn candidate_with_an_outdated_log_gets_no_vote() {
         while net.persist(B) {}
         assert_eq!(
             net.wire(B, C).last().cloned(),
-            Some(Body::VoteReply { granted, silence_ms: None })
+            Some(Body::VoteReply { granted, silence_ms: None, has_locks: false })
         );
     }
 }

@@ -37,7 +37,7 @@ fn heartbeat_from_an_earlier_term_confirms_no_read() {
     read(&mut net, A, 7).unwrap();
     net.lose_everything();
     let round = net.raft(A).next_round().unwrap() - 1;
-    let body = Body::Heartbeat { commit: Index::ZERO, round };
+    let body = Body::Heartbeat { commit: Index::ZERO, round, has_locks: false };
     net.inject(A, B, Message { term: Term(term.0 - 1), body });
     net.deliver_all(B, A);
     assert_eq!(net.host(A).reads, []);

@@ -72,7 +72,7 @@ fn body(body: &Body) -> String {
             format!("AppendRefused after {prev_index}, try {hint_index}/{hint_term}")
         }
         Body::Install { snapshot } => format!("Install {}", self::snapshot(snapshot)),
-        Body::Heartbeat { commit, round } => format!("Heartbeat {round}, commit {commit}"),
+        Body::Heartbeat { commit, round, .. } => format!("Heartbeat {round}, commit {commit}"),
         Body::HeartbeatReply { round } => format!("HeartbeatReply {round}"),
         Body::TimeoutNow => "TimeoutNow".to_owned(),
         Body::AskStored { index, .. } => format!("AskStored {index}"),

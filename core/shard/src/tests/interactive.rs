@@ -18,6 +18,13 @@ fn with_transaction() -> (World, NodeId, TransactionId) {
     (world, owner, txn)
 }
 
+/// Like [`with_transaction`], but so old that its next write moves it to the engine's writer.
+fn with_old_transaction() -> (World, NodeId, TransactionId) {
+    let (mut world, owner, txn) = with_transaction();
+    world.run(200);
+    (world, owner, txn)
+}
+
 #[track_caller]
 fn step_ok(world: &mut World, owner: NodeId, txn: TransactionId, sql: Work) {
     let id = world.step(owner, txn, sql);
@@ -209,7 +216,7 @@ fn step_timeout_aborts_the_transaction() {
 #[test]
 fn transaction_does_not_outlive_its_term() {
     reaches!(InteractiveAbortedByTerm);
-    let (mut world, owner, txn) = with_transaction();
+    let (mut world, owner, txn) = with_old_transaction();
     step_ok(&mut world, owner, txn, insert(1));
     world.isolate(owner);
     let next = world.owner_after(1500);
@@ -389,7 +396,7 @@ fn finish_without_a_write_quorum_leaves_the_transaction_open() {
 
 #[test]
 fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
-    let (mut world, owner, txn) = with_transaction();
+    let (mut world, owner, txn) = with_old_transaction();
     let begin = world.begin(owner);
     step_ok(&mut world, owner, txn, insert(1));
     world.host(owner).engine.fail = io_fault();
@@ -491,17 +498,16 @@ fn restore_waits_and_blocks_new_transactions() {
 }
 
 #[test]
-fn change_of_owner_rights_aborts_the_transaction() {
+fn open_transaction_keeps_its_rights_under_a_new_static_owner() {
     let (mut world, owner, txn) = with_transaction();
     step_ok(&mut world, owner, txn, insert(1));
     let away = StaticOwner { name: "away".to_owned(), node: None };
     world.update_policy(|policy| policy.static_owner = Some(away));
-    let finish = world.finish(owner, txn, None);
-    world.settle();
-    assert_lost(&world, finish, "static owner changed");
+    step_ok(&mut world, owner, txn, insert(2));
+    finish_ok(&mut world, owner, txn);
     // A caretaker also runs interactive transactions, but rejects inserts in them.
     let txn = world.open_transaction(owner);
-    let step = world.step(owner, txn, insert(1));
+    let step = world.step(owner, txn, insert(3));
     world.settle();
     assert_eq!(world.error(step).sql_kind(), Some(SqlErrorKind::OwnerOnly));
 }
@@ -612,7 +618,7 @@ fn repeated_begin_returns_the_same_transaction_until_that_is_used() {
 
 #[test]
 fn abandoned_begin_does_not_hold_the_lock() {
-    for moment in ["before", "queued", "locking", "after"] {
+    for moment in ["before", "queued", "after"] {
         let (mut world, owner) = World::with_owner(&[A, B, C]);
         let blocker = (moment == "queued").then(|| world.open_transaction(owner));
         let begin = (moment != "before").then(|| begin_with_key(&mut world, owner));

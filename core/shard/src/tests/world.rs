@@ -63,8 +63,6 @@ pub(super) struct World {
     pub wires: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
     pub cut: BTreeSet<(NodeId, NodeId)>,
     pub replies: BTreeMap<RequestId, Reply>,
-    /// The state of the predecessors in each response that has one.
-    pub predecessors: BTreeMap<RequestId, quorate_sql::Predecessors>,
     pub policy: ShardPolicy,
     pub limits: ShardLimits,
     pub sql: SqlLimits,
@@ -282,8 +280,7 @@ impl World {
             let agree = self.allow_divergence || hashes.all(|other| Some(other) == first);
             assert!(agree, "{results:?}");
         }
-        while let Some((id, Response { reply, predecessors, .. })) = shard.next_response() {
-            self.predecessors.extend(predecessors.map(|predecessors| (id, predecessors)));
+        while let Some((id, Response { reply, .. })) = shard.next_response() {
             let before = self.replies.insert(id, reply.clone());
             assert_eq!(before, None, "{id:?} is answered twice, now with {reply:?}");
         }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::history::End;
-use super::table::{Stage, State, TransactionContext, Transactions};
+use super::table::{Phase, Place, TransactionContext, Transactions};
 use crate::activity::ActivityState;
 use crate::api::{RequestId, ShardRequest};
 use quorate_configuration::Caller;
@@ -39,25 +39,26 @@ impl Transactions {
     pub(crate) fn describe(&self) -> impl Iterator<Item = OpenTransaction<'_>> {
         self.open.iter().map(|(id, open)| OpenTransaction {
             id: *id,
-            number: if let State::ReadOnly(key, _) = open.state { key.0 } else { id.number },
+            number: if let Place::Snapshot(key, _) = open.place { key.0 } else { id.number },
             caller: open.caller.as_deref(),
             client: open.client,
             last_sql: &open.last_sql,
             begun: open.begun,
             idle_since: open.idle_since,
-            state: match open.stage() {
+            state: match open.phase() {
                 None if open.is_idle() => ActivityState::Idle,
                 None => ActivityState::Waiting,
-                Some(Stage::Queued | Stage::QueuedTentatively(_) | Stage::Claiming(_)) => {
-                    ActivityState::Blocked
-                }
-                Some(Stage::Locking | Stage::Repeating(_) | Stage::Executing) => {
-                    ActivityState::Running
-                }
+                Some(Phase::Waiting | Phase::Queued) => ActivityState::Blocked,
+                Some(Phase::Repeating(_) | Phase::Executing) => ActivityState::Running,
             },
             holds_lock: self.holds_lock(*id),
             request: open.running.as_ref().map(|it| &it.request).or(open.waiting.front()),
         })
+    }
+
+    /// The requests that wait in the lock table.
+    pub(crate) fn waiting_requests(&self) -> impl Iterator<Item = RequestId> {
+        self.locks.waiters().map(|waiter| waiter.request.id)
     }
 
     /// The unanswered query of a transaction, if it has one.

@@ -1,12 +1,16 @@
 //! Beginning and resuming the owner's transactions.
 
+use std::sync::Arc;
+
 use super::history::End;
-use super::private::Private;
-use super::table::{Hold, Open, State, TransactionContext, Transactions};
+use super::locks::{Key, Need, Waiter};
+use super::steps::Private;
+use super::table::{Open, Phase, Place, Running, TransactionContext, Transactions};
 use crate::api::ShardRequest;
+use crate::environment::not_owner;
 use quorate_sql::{
-    Home, Journal, Loss, Op, Position, Reply, RequestError, Response, ShardId, TransactionId,
-    TransactionKey, TransactionMode,
+    Home, Loss, Op, Position, Reply, RequestError, Response, TransactionId, TransactionKey,
+    TransactionMode,
 };
 
 /// The mode in which a transaction runs in this database. Never [`TransactionMode::Immediate`].
@@ -24,17 +28,9 @@ fn effective_mode(cx: &TransactionContext, op: &Op) -> TransactionMode {
     }
 }
 
-fn began(cx: &TransactionContext, transaction: TransactionId) -> Reply {
-    Reply::Began { transaction, at: cx.copy.position(), rows: Vec::new() }
-}
-
 impl Transactions {
-    /// Handles a `Begin` or `Resume` at the owner. Returns it if it must queue for the write lock.
-    pub(crate) fn offer_begin(
-        &mut self,
-        cx: &TransactionContext,
-        request: ShardRequest,
-    ) -> Option<ShardRequest> {
+    /// Handles a `Begin` or `Resume` at the owner.
+    pub(crate) fn offer_begin(&mut self, cx: &TransactionContext, request: ShardRequest) {
         if let Op::Resume(resume) = &request.op {
             if resume.replaces.term().is_some() {
                 self.claim_key(cx, resume.replaces);
@@ -43,93 +39,85 @@ impl Transactions {
             }
             if !resume.journal.is_signed(cx.policy.secret) {
                 let loss = Loss::aborted("its journal does not come from this cluster");
-                self.respond(request.id, RequestError::lost(loss));
-                return None;
+                return self.respond(request.id, RequestError::lost(loss));
             }
         }
-        let is_lazy = matches!(request.op, Op::Begin(..))
-            && effective_mode(cx, &request.op) != TransactionMode::Exclusive;
-        // Otherwise the writer's queue waits for these conditions, or reports why they fail.
-        let is_ready = || {
-            cx.raft.term_at(cx.copy.applied()) == Some(cx.raft.term())
-                && cx.copy.is_open()
-                && !(cx.copy.is_disputed() || cx.is_sealed)
-                && !(cx.raft.is_transferring() || cx.has_other_waiters)
-        };
-        let request = self.unless_duplicate(cx, request)?;
-        match cx.policy.shard {
-            Some(shard) if is_lazy && is_ready() => self.begin(cx, shard, request),
-            _ => return Some(request),
+        let Some(request) = self.unless_duplicate(cx, request) else { return };
+        // A retry takes the place of the earlier attempt, whose sender tries again if it still waits.
+        let key = request.op.begins();
+        match self.locks.replace(request, |waiter| waiter.request.op.begins() == key) {
+            Ok(earlier) => self.respond(earlier.id, not_owner(cx.raft)),
+            Err(request) => {
+                // A replay is checked against all earlier writes, and may be about to write itself.
+                let needs_lock = matches!(request.op, Op::Resume(_))
+                    || effective_mode(cx, &request.op) == TransactionMode::Exclusive;
+                let needs = Vec::from_iter(needs_lock.then_some(Need::Take(Key::Shard)));
+                self.enqueue(cx, *request, needs);
+            }
         }
-        None
     }
 
     /// Answers a request whose key has been used before. Returns any other.
-    pub(super) fn unless_duplicate(
+    fn unless_duplicate(
         &mut self,
         cx: &TransactionContext,
         request: ShardRequest,
     ) -> Option<ShardRequest> {
         let key = request.op.begins();
-        let same =
-            self.open.iter_mut().find(|(_, open)| key.is_some() && open.unclaimed_key == key);
-        let reply = match same {
+        let same = self.open.iter().find(|(_, open)| open.unclaimed_key == key);
+        match same.map(|(id, open)| (*id, open.running.is_none())) {
             // The response to an earlier attempt has not reached the client.
-            Some((id, open)) if open.running.is_none() => {
-                open.idle_since = cx.now;
-                began(cx, *id)
+            Some((id, true)) => {
+                self.open.entry(id).and_modify(|open| open.note_request(&request));
+                self.respond_began(cx, id, &request);
             }
             // The earlier attempt has not finished. This makes the sender try again shortly.
-            Some(_) => Reply::Failed(RequestError::NotOwner { owner: None }),
+            Some(_) => self.respond(request.id, RequestError::NotOwner { owner: None }),
             None if key.is_some_and(|key| self.history.is_used(key)) => {
-                Reply::Failed(Self::abandoned_error())
+                self.respond(request.id, Self::abandoned_error());
             }
             None => return Some(request),
-        };
-        self.respond(request.id, reply);
+        }
         None
     }
 
     /// The error for a `Begin` that its client no longer awaits.
-    pub(crate) fn abandoned_error() -> RequestError {
+    fn abandoned_error() -> RequestError {
         RequestError::lost(Loss::aborted("its client no longer waits for it to begin"))
     }
 
-    /// Opens the transaction of a `Begin` or `Resume`. The write lock must be free, unless this is
-    /// a `Begin` that does not need it.
-    pub(super) fn begin(&mut self, cx: &TransactionContext, shard: ShardId, request: ShardRequest) {
-        let mode = effective_mode(cx, &request.op);
-        let journal = match &request.op {
-            Op::Resume(resume) => resume.journal.clone(),
-            _ => Journal::default(),
-        };
-        let needs_lock = mode == TransactionMode::Exclusive
+    /// Opens the transaction of a `Begin` or `Resume` that can have its keys.
+    pub(super) fn begin(&mut self, cx: &TransactionContext, Waiter { request, needs, .. }: Waiter) {
+        let (mode, user) = (effective_mode(cx, &request.op), request.transaction.user());
+        let resume =
+            if let Op::Resume(resume) = &request.op { Some(Arc::clone(resume)) } else { None };
+        let journal = resume.as_ref().map(|it| it.journal.clone()).unwrap_or_default();
+        let wants_lock = mode == TransactionMode::Exclusive
             || journal.steps().iter().any(|step| step.transaction.writes());
-        let user = request.transaction.user();
-        if !needs_lock && !self.has_room_for(user, cx.limits.transactions_max) {
+        let has_room = wants_lock || self.has_room_for(user, cx.limits.transactions_max);
+        let (Some(shard), true) = (cx.policy.shard, has_room) else {
             return self.respond(request.id, RequestError::Busy);
-        }
+        };
         self.count += 1;
         let last = Position { index: cx.raft.last_index(), term: cx.raft.term() };
         let id = TransactionId { shard, home: Home::Owner(last), number: self.count, user };
-        let steps = journal.steps().len() as u64;
+        let (steps, grant) =
+            (journal.steps().len() as u64, resume.as_ref().and_then(|it| it.grant));
         self.journal_bytes += journal.bytes();
-        let private = Private::new(mode == TransactionMode::Concurrent, journal);
-        let open = Open::new(cx, &request, State::Private(Box::new(private)));
-        self.open.insert(id, Open { steps, ..open });
+        let mut private = Box::<Private>::default();
+        (private.is_concurrent, private.wants_lock) =
+            (mode == TransactionMode::Concurrent, wants_lock);
+        (private.has_read, private.needs_writer) = (steps > 0, steps > 0);
+        (private.journal, private.expects_write) = (Arc::new(journal), grant.is_some());
+        self.open.insert(id, Open { steps, ..Open::new(cx, &request, Place::Workspace(private)) });
         self.changed.push_back(id);
-        if needs_lock && matches!(request.op, Op::Begin(..)) && self.is_contended(cx) {
-            self.take_lock(id, Hold::Workspace(cx.now));
-            self.respond_began(cx, id, &request);
-        } else if needs_lock {
-            self.enter_writer(id, request);
-        } else if steps > 0 {
-            // It may be about to write what it has read.
-            self.take_lock(id, Hold::Tentative(cx.now));
-            self.run_in_workspace(cx, id, request, None);
-        } else {
-            self.respond_began(cx, id, &request);
+        self.take_keys(cx, id, &needs);
+        if resume.is_none() {
+            return self.respond_began(cx, id, &request);
         }
+        // If this owner fails too, the transaction still precedes those that have not been replayed.
+        self.open.entry(id).and_modify(|open| open.grant = grant.or(open.grant));
+        self.queue_in_writer(id, Running::new(request, Phase::Queued));
     }
 
     pub(super) fn respond_began(
@@ -138,11 +126,15 @@ impl Transactions {
         id: TransactionId,
         request: &ShardRequest,
     ) {
-        if let Some(open) = self.open.get_mut(&id) {
-            open.idle_since = cx.now;
+        // A replay without statements has needed the lock only to be checked.
+        if self.private(id).is_some_and(|private| !private.wants_lock && !private.has_read) {
+            self.drop_keys(id);
         }
-        let predecessors = self.pending_predecessors(id);
-        self.respond(request.id, Response { predecessors, ..began(cx, id).into() });
+        let Some(open) = self.open.get_mut(&id) else { return };
+        open.idle_since = cx.now;
+        let began = Reply::Began { transaction: id, at: cx.copy.position(), rows: Vec::new() };
+        let response = Response { grant: open.client_grant(), ..began.into() };
+        self.respond(request.id, response);
     }
 
     /// Records that the client knows the transaction's id.
@@ -160,6 +152,9 @@ impl Transactions {
     /// Rolls back the transaction that began with `key`, and keeps any other from doing so.
     pub(crate) fn abandon(&mut self, cx: &TransactionContext, key: TransactionKey) {
         self.history.use_key(key, cx.limits.ended_transactions_max);
+        if let Some(waiter) = self.locks.withdraw(|it| it.request.op.begins() == Some(key)) {
+            self.respond(waiter.request.id, Self::abandoned_error());
+        }
         let begun = self.open.iter().find(|(_, open)| open.unclaimed_key == Some(key));
         if let Some((&id, _)) = begun {
             self.end(cx, id, End::RolledBack);

@@ -5,80 +5,102 @@
 
 use std::sync::Arc;
 
-use super::claims::Purpose;
+use super::commits::Commit;
 use super::history::End;
-use super::successors::predecessor_failed;
-use super::table::{Action, Hold, Running, Stage, TransactionContext, Transactions};
+use super::locks::{Key, Need};
+use super::profiles::shape_of;
+use super::table::{Action, Open, Phase, Running, TransactionContext, Transactions};
 use crate::api::{RequestId, ShardLimits, ShardRequest};
-use crate::environment::Environment;
+use crate::environment::{Environment, write_quorum_error};
 use crate::session::SessionTable;
-use quorate_engine::Work;
+use quorate_engine::{Fingerprint, Work};
 use quorate_raft::Raft;
 use quorate_raft::marks::sometimes;
-use quorate_sql::{Failover, Loss, Op, Outcome, Position, RequestError, SessionId, TransactionId};
+use quorate_sql::{
+    Failover, Loss, Op, Outcome, Position, RequestError, SessionId, SqlError, TransactionId,
+};
 
 impl Transactions {
-    /// Commits a transaction that is not in the engine's writer.
+    /// Commits a transaction that is in its workspace.
     pub(super) fn commit_private(
         &mut self,
         cx: &TransactionContext,
         id: TransactionId,
         request: ShardRequest,
     ) {
-        let written = self.private_mut(id).filter(|private| private.has_written);
-        let Some(keys) = written.map(|private| private.written()) else {
+        let Some(private) = self.private(id).filter(|private| private.has_written) else {
             self.learn_outcome(cx, id, false);
-            if self.pipeline.has_predecessors(id) {
-                self.hand_on(id);
-                return self.restart(id, request);
-            }
             self.end(cx, id, End::Unchanged(cx.copy.position()));
             return self.actions.push_back(Action::Confirm(request));
         };
-        let hold = self.hold(id);
-        if matches!(hold, Some(Hold::Workspace(_)))
-            || hold.is_some() && self.acquire(cx, id, &keys, Purpose::Commit).is_ok()
-        {
-            self.hand_on(id);
-            self.claims.pass_on(id);
-            self.ends.release(id);
-            self.pipeline.add_commit(id);
-            return self.submit_commit(cx, id, request);
+        if self.holds_lock(id) {
+            return match write_quorum_error(cx.raft, cx.policy, cx.now) {
+                Some(error) => self.respond(request.id, error),
+                None => self.submit_commit(cx, id, request),
+            };
         }
-        self.lock.take_if(|lock| lock.id == id);
+        let rows = private.written.rows.iter().copied().map(Key::Row);
+        let ends = private.written.moved_ends.iter().copied().map(Key::End);
+        let needs = rows.chain(ends).chain([Key::Shard]).map(Need::Pass).collect();
         self.close_workspace(id);
-        let until = self.wait_limit(cx, id, &request, true);
-        self.set_running(id, Running::new(request, Stage::Claiming(until)));
-        let acquired = self.acquire(cx, id, &keys, Purpose::Commit);
-        self.counters.waits += u64::from(acquired.is_err());
-        self.on_claims(cx, id, acquired);
+        self.wait(cx, id, Running::new(request, Phase::Waiting), needs);
     }
 
-    /// Gives the writer a commit that repeats the transaction's journal in a batch.
+    /// Gives the writer a commit that repeats the transaction's journal in a batch, and releases its keys.
     pub(super) fn submit_commit(
         &mut self,
         cx: &TransactionContext,
         id: TransactionId,
         request: ShardRequest,
     ) {
-        let Some(private) = self.private_mut(id) else { return };
+        self.close_workspace(id);
+        let Some((open, private)) = self.open.get(&id).and_then(|it| Some((it, it.private()?)))
+        else {
+            unreachable!("{id} has a workspace");
+        };
         assert!(!private.is_incomplete, "a transaction with changes has a complete journal");
-        let mut transaction = Work::default().after(Arc::clone(&private.journal));
-        transaction.caller.clone_from(&request.transaction.caller);
+        let is_exact = self.holds_lock(id) && !private.needs_writer;
+        // Nothing has changed since its snapshot, so its queries need not run again.
+        let journal = match is_exact && !private.has_skipped_commits {
+            true => Arc::new(private.journal.without_queries()),
+            false => Arc::clone(&private.journal),
+        };
+        let mut transaction = Work::default().on_behalf_of(&request.transaction).after(journal);
+        transaction.may_insert = open.may_insert;
+        let commit = self.describe_commit(id, open, is_exact);
+        self.commits.add(commit, cx.copy.position().index, cx.limits.commits_remembered_max);
         self.enqueued.insert(request.id, id);
-        self.actions.push_back(Action::Enqueue(ShardRequest { transaction, ..request }));
+        self.actions.push_back(Action::Write(ShardRequest { transaction, ..request }));
         self.set_committing(cx, id);
+        self.locks.grant(cx.now, id, &[Need::Take(Key::Commit(id.number))]);
     }
 
-    /// Takes the lock from its transaction, whose commit the shard has submitted to the engine.
+    /// What later transactions need to know about the commit of `id`. Unless it `is_exact`, the writer
+    /// may change other rows than the workspace has.
+    fn describe_commit(&self, id: TransactionId, open: &Open, is_exact: bool) -> Commit {
+        let written = open.private().map(|private| private.written.clone()).unwrap_or_default();
+        let (mut changes, mut ends) = ([written.changes, written.rows].concat(), written.ends);
+        let is_known = !changes.contains(&Fingerprint::ANYTHING);
+        let is_held = |key| is_exact || self.locks.holder(Key::End(key)) == Some(id);
+        ends.retain(|end| is_known && is_held(end.key) && !changes.contains(&end.key));
+        let is_continued = |key: &Fingerprint| ends.iter().any(|end| end.key == *key);
+        changes.extend(written.moved_ends.into_iter().filter(|key| !is_continued(key)));
+        let held = self.locks.keys_of(id).iter();
+        changes
+            .extend(held.filter_map(|key| if let Key::Row(row) = key { Some(row) } else { None }));
+        changes.extend((!is_exact).then_some(Fingerprint::ANYTHING));
+        Commit { id, index: None, changes, ends, is_replayable: open.connection.is_some() }
+    }
+
+    /// Ends the transaction in the writer, whose commit the shard has submitted to the engine.
     pub(crate) fn start_commit(&mut self, cx: &TransactionContext) {
-        let lock = self.lock.take();
-        let lock = lock.unwrap_or_else(|| unreachable!("only a locked transaction commits"));
-        self.set_committing(cx, lock.id);
+        let Some(id) = self.in_writer.take() else { unreachable!("the writer has a transaction") };
+        self.set_committing(cx, id);
     }
 
     fn set_committing(&mut self, cx: &TransactionContext, id: TransactionId) {
         let Some(mut open) = self.open.remove(&id) else { return };
+        self.locks.release(id);
         let waiting = std::mem::take(&mut open.waiting);
         self.committing.insert(id, (open, None));
         self.dismiss(cx, id, waiting.into_iter(), false);
@@ -96,7 +118,7 @@ impl Transactions {
         sessions: &SessionTable,
         (id, session): (TransactionId, SessionId),
     ) -> bool {
-        self.committing.contains_key(&id)
+        self.is_committing(id)
             || sessions.may_have_shared_commit(id, session) && !self.history.has_failed(id)
     }
 
@@ -106,21 +128,22 @@ impl Transactions {
             unreachable!("a transaction is committing for as long as the writer has its commit");
         };
         let is_over = id.term() != Some(raft.term());
-        let refusal = refusal.clone().or(is_over.then_some(Failover::OwnerChangedAtCommit.into()));
-        refusal.or_else(|| self.pipeline.has_failed_predecessor(id).then(predecessor_failed))
+        refusal.clone().or(is_over.then_some(Failover::OwnerChangedAtCommit.into()))
     }
 
     /// Opens a transaction again, because the writer has answered `commit` without running it.
     pub(crate) fn reopen(&mut self, limits: &ShardLimits, id: TransactionId, commit: RequestId) {
         self.enqueued.remove(&commit);
-        self.on_commit_failed(id);
+        self.commits.settle(id, None);
         match self.committing.remove(&id) {
             Some((mut open, None)) => {
                 // If it held the lock, it has given that up. Its next commit is checked like any
                 // other.
-                open.private_mut().into_iter().for_each(|private| private.is_concurrent = true);
-                self.claims.release(id, None, limits.claims_remembered_max);
+                if let Some(private) = open.private_mut() {
+                    (private.is_concurrent, private.wants_lock) = (true, false);
+                }
                 self.open.insert(id, open);
+                self.drop_keys(id);
                 self.next_scan = None;
                 self.changed.push_back(id);
             }
@@ -149,29 +172,50 @@ impl Transactions {
         self.respond(commit, error);
     }
 
-    /// Records the outcome of a commit that was appended at `at`, or needed no entry.
-    pub(crate) fn record_commit(
+    /// Records the outcome of a write that was appended at `at`, or needed no entry.
+    pub(crate) fn record_write(
         &mut self,
         env: &Environment,
         commit: &ShardRequest,
         (outcome, at): (&Outcome, Position),
     ) {
-        let Op::Commit(id, ..) = commit.op else { return };
+        let Op::Commit(id, ..) = commit.op else {
+            return self.commits.on_unknown_changes(at.index);
+        };
         let conflict = outcome.error().filter(|error| error.is_conflict());
         let private = self.committing.get(&id).and_then(|(open, _)| open.private());
-        self.counters.conflicts += u64::from(private.is_some() && conflict.is_some());
-        if let Some(private) = private.filter(|private| private.is_concurrent) {
+        if private.is_some_and(|private| private.is_concurrent) {
             sometimes!(outcome.result.is_ok(), ConcurrentCommitted);
             sometimes!(conflict.is_some(), ConflictAtCommit);
-            self.profiles.record_validation(private, conflict, (env.now, &env.limits));
             self.counters.concurrent_commits += u64::from(outcome.result.is_ok());
         }
+        self.record_validation(&env.limits, id, conflict);
         let end = match outcome.error() {
             None => End::Appended(at),
             Some(error) if error.is_conflict() => End::Lost(Loss::Conflict(error.clone())),
             Some(error) => End::Lost(Loss::Aborted(format!("the commit failed: {error}"))),
         };
         self.finish_commit(&env.limits, commit, end);
+    }
+
+    /// Records whether the journal of `id` has repeated.
+    pub(super) fn record_validation(
+        &mut self,
+        limits: &ShardLimits,
+        id: TransactionId,
+        conflict: Option<&SqlError>,
+    ) {
+        let open = self.open.get(&id).or(self.committing.get(&id).map(|(open, _)| open));
+        let Some(private) = open.and_then(Open::private) else { return };
+        self.counters.conflicts += u64::from(conflict.is_some());
+        let (Some((first, _)), true) = (private.first, private.is_concurrent) else { return };
+        if let Some(step) = conflict.and_then(|error| private.journal.steps().get(error.statement))
+        {
+            let shape = shape_of(&step.transaction);
+            self.profiles.update(shape, limits.profiles_max, |it| it.record_wait(true));
+        }
+        self.profiles
+            .update(first, limits.profiles_max, |it| it.record_validation(conflict.is_some()));
     }
 
     /// Records that a commit was rolled back before it was appended to the log.
@@ -182,10 +226,8 @@ impl Transactions {
     fn finish_commit(&mut self, limits: &ShardLimits, commit: &ShardRequest, end: End) {
         let Op::Commit(id, ..) = commit.op else { return };
         self.enqueued.remove(&commit.id);
-        match end {
-            End::Appended(at) => self.pipeline.on_appended(id, at.index),
-            _ => self.on_commit_failed(id),
-        }
+        let index = if let End::Appended(at) = end { Some(at.index) } else { None };
+        self.commits.settle(id, index);
         if let Some((open, _)) = self.committing.remove(&id) {
             self.retire(limits, id, &open, end);
         }

@@ -1,20 +1,16 @@
-//! When transactions expire, and when they stop waiting for or holding a lock that they may not need.
+//! When transactions expire.
 //!
-//! Only the holder of the write lock is checked on every input. The others are checked when the
-//! earliest of their deadlines has come, or when the shard's [`Conditions`] change.
+//! They are checked when the earliest of their deadlines has come, or when the shard's [`Conditions`]
+//! change. The limits that apply only while a request waits are in [`super::waits`].
 
 use std::time::Duration;
 
 use super::history::End;
-use super::private::Private;
-use super::profiles::Prediction;
 use super::snapshots::snapshot_expired;
-use super::successors::predecessor_failed;
-use super::table::{Action, Hold, Open, Stage, State, TransactionContext, Transactions};
-use crate::api::ShardLimits;
+use super::table::{Open, Phase, Place, TransactionContext, Transactions};
+use super::waits::idle_loss;
 use quorate_engine::WriteRights;
 use quorate_raft::ids::Term;
-use quorate_raft::marks::sometimes;
 use quorate_raft::time::Time;
 use quorate_sql::{Failover, Loss, RequestError, TransactionId};
 
@@ -36,6 +32,8 @@ pub(super) struct Conditions {
     epoch: Option<u64>,
     rights: WriteRights,
     is_sealed: bool,
+    is_transferring: bool,
+    is_draining: bool,
 }
 
 impl Conditions {
@@ -45,27 +43,27 @@ impl Conditions {
             epoch: cx.copy.is_open().then(|| cx.copy.epoch()),
             rights: cx.policy.rights(),
             is_sealed: cx.is_sealed,
+            is_transferring: cx.raft.is_transferring(),
+            is_draining: cx.is_draining,
         }
     }
 }
 
 impl Transactions {
     /// The next time at which [`Self::drive`] has work.
-    pub(crate) fn next_deadline(&self, cx: &TransactionContext) -> Option<Time> {
-        if self.has_work() {
-            return Some(cx.now);
-        }
-        let holder = self.lock_holder().and_then(|id| self.deadline(cx, id));
-        let scan = self.next_scan.map(|(at, _)| at);
-        [holder, scan, self.pipeline.next_deadline(cx.now)].into_iter().flatten().min()
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        let scan = self.next_scan.and_then(|(at, _)| (!self.open.is_empty()).then_some(at));
+        scan.into_iter().chain(self.next_check).min()
     }
 
-    /// Whether a transaction of the owner is about to commit, judging by its activity.
-    pub(crate) fn has_active(&self, cx: &TransactionContext) -> bool {
+    /// Whether a planned change of the owner, which has waited `since` this time, should wait for a
+    /// transaction. It waits as any writer does for the holder of the lock, and for up to `limit` for the
+    /// others.
+    pub(crate) fn delays_handover(&self, now: Time, since: Time, limit: Duration) -> bool {
         let is_active = |(id, open): (&TransactionId, &Open)| {
-            id.term().is_some() && cx.now.since(open.begun) < cx.limits.writer_patience()
+            id.term().is_some() && (!open.is_idle() || now < open.idle_since + limit)
         };
-        !self.committing.is_empty() || self.open.iter().any(is_active)
+        self.is_writing() || now < since + limit && self.open.iter().any(is_active)
     }
 
     pub(super) fn scan_if_due(&mut self, cx: &TransactionContext) {
@@ -75,143 +73,48 @@ impl Transactions {
         }
         self.next_scan = Some((cx.now + cx.limits.abandoned_timeout, conditions));
         for id in Vec::from_iter(self.open.keys().copied()) {
-            self.expire(cx, id);
+            self.end_if_lost(cx, id);
+            let Some(open) = self.open.get_mut(&id) else { continue };
+            open.may_insert |= conditions.rights == WriteRights::Owner;
+            if workspace_expiry(cx, open).is_some_and(|at| cx.now >= at) {
+                self.close_workspace(id);
+            }
             self.changed.push_back(id);
         }
     }
 
     /// Makes sure that the transaction is checked at its next deadline.
     pub(super) fn schedule(&mut self, cx: &TransactionContext, id: TransactionId) {
-        if !self.holds_lock(id)
-            && let Some(deadline) = self.deadline(cx, id)
-            && let Some((at, _)) = &mut self.next_scan
-        {
-            *at = deadline.min(*at);
+        let Some(open) = self.open.get(&id) else { return };
+        let (expiry, _) = self.expiry(cx, id, open);
+        if let Some((at, _)) = &mut self.next_scan {
+            *at = workspace_expiry(cx, open).unwrap_or(expiry).min(expiry).min(*at);
         }
-    }
-
-    /// When [`Self::expire`] next has work for the transaction.
-    fn deadline(&self, cx: &TransactionContext, id: TransactionId) -> Option<Time> {
-        let open = self.open.get(&id)?;
-        let wait = match open.stage() {
-            Some(Stage::Claiming(until)) => {
-                let until = self.busy_at(id).unwrap_or(until);
-                // A holder that is running a request cannot lapse any sooner than this.
-                let holder = self.claims.awaited_by(id);
-                let lapse = holder.map(|holder| self.claims_lapse_at(cx.limits, holder));
-                let lapse = lapse.map(|at| at.unwrap_or(cx.now + cx.limits.reader_patience()));
-                Some(lapse.map_or(until, |lapse| lapse.min(until)))
-            }
-            _ => self.tentative_until(cx, id, open),
-        };
-        let deadlines =
-            [Some(self.expiry(cx, id, open).0), wait, self.workspace_expiry(cx, id, open)];
-        deadlines.into_iter().flatten().min()
-    }
-
-    /// When the transaction gives up a lock that it holds or waits for, and can do without.
-    ///
-    /// A waiter's time restarts whenever a transaction like it writes, since it is then queued
-    /// behind its own kind and is likely to write too.
-    fn tentative_until(
-        &self,
-        cx: &TransactionContext,
-        id: TransactionId,
-        open: &Open,
-    ) -> Option<Time> {
-        let has_waiters = cx.queued > 0 || cx.has_other_waiters;
-        let &Private { first, has_rows, .. } = open.private()?;
-        let since = match (open.stage(), self.hold(id)) {
-            (Some(Stage::QueuedTentatively(since)), _) => {
-                first.and_then(|first| self.profiles.last_write(first)).unwrap_or(since).max(since)
-            }
-            (_, Some(Hold::Tentative(since))) if has_waiters => since,
-            (_, Some(Hold::Yielding)) if has_waiters => return Some(cx.now),
-            _ => return None,
-        };
-        Some(
-            since
-                + match first.map(|first| self.profiles.predict(first, has_rows)) {
-                    Some(Prediction::Writer) => cx.limits.writer_patience(),
-                    _ => cx.limits.reader_patience(),
-                },
-        )
-    }
-
-    /// When an unused workspace with changes is closed, so that it takes no memory and pins no WAL.
-    fn workspace_expiry(
-        &self,
-        cx: &TransactionContext,
-        id: TransactionId,
-        open: &Open,
-    ) -> Option<Time> {
-        let private = open.private()?;
-        let may_have_changes = private.has_written || self.holds_lock_in_workspace(id);
-        let is_unused = may_have_changes && private.workspace.is_some() && open.is_idle();
-        is_unused.then(|| open.idle_since + cx.limits.writer_patience())
-    }
-
-    /// Whether anything waits for the write lock that cannot do without it.
-    fn is_lock_needed(&self, cx: &TransactionContext) -> bool {
-        // These requests have stopped waiting, but are still in the writer's queue.
-        let leaving = self.actions.iter().filter(|it| matches!(it, Action::Dequeue(_))).count();
-        cx.queued > self.tentative_waiters + leaving || cx.has_other_waiters
-    }
-
-    /// How long a writer may idle with the lock or with claims, while another writer needs them.
-    ///
-    /// On a file, a process keeps its lock until it dies, and the waiters' own timeouts run. Here the short
-    /// limit stands in for noticing that death, so it starts again with each sign of life.
-    pub(super) fn writer_idle_max(limits: &ShardLimits, open: &Open) -> Duration {
-        let silent_max = limits.interactive_idle_timeout;
-        (open.kept_alive.since(open.idle_since) + silent_max)
-            .min(limits.live_idle_timeout)
-            .max(silent_max)
     }
 
     /// The first limit that the transaction reaches, and when.
     fn expiry(&self, cx: &TransactionContext, id: TransactionId, open: &Open) -> (Time, Limit) {
-        let (limits, is_in_writer) = (cx.limits, self.in_writer() == Some(id));
-        let is_locked = is_in_writer || self.holds_lock_in_workspace(id);
+        let limits = cx.limits;
         let age = (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout));
-        let idle_max = match is_locked && self.is_lock_needed(cx) {
-            // A handover or a restore does not wait any longer for signs of life.
-            true if cx.has_other_waiters => limits.interactive_idle_timeout,
-            true => Self::writer_idle_max(limits, open),
+        // A handover or a restore does not wait any longer for signs of life.
+        let idle_max = match cx.is_draining && self.holds_lock(id) {
+            true => limits.interactive_idle_timeout.min(limits.abandoned_timeout),
             false => limits.abandoned_timeout,
         };
-        let idle_max = idle_max.min(limits.abandoned_timeout);
         let idle = open.is_idle().then_some((open.idle_since + idle_max, Limit::Idle(idle_max)));
-        // Wherever else a request runs or waits, its deadline is enforced there.
-        let running = if is_in_writer { open.running.as_ref() } else { None };
-        let running = running.into_iter().map(|running| &running.request);
+        // Any other request delays no writer for long, and its deadline is enforced where it runs or waits.
+        let blocks = self.holds_lock(id) && open.is_firm();
+        let running = open.running.iter().filter(|it| blocks && it.phase == Phase::Executing);
+        let running = running.map(|running| &running.request);
         let requests =
             running.chain(&open.waiting).map(|request| (request.deadline, Limit::Request));
         requests.chain(idle).fold(age, Ord::min)
     }
 
-    /// Does whatever is due for the transaction.
-    pub(super) fn expire(&mut self, cx: &TransactionContext, id: TransactionId) {
-        self.end_if_lost(cx, id);
-        let Some(open) = self.open.get(&id) else { return };
-        let is_due = |at: Option<Time>| at.is_some_and(|at| cx.now >= at);
-        if is_due(self.workspace_expiry(cx, id, open)) {
-            self.close_workspace(id);
-        } else if !is_due(self.tentative_until(cx, id, open)) {
-            self.retry_claim(cx, id);
-        } else if self.lock.take_if(|lock| lock.id == id).is_some() {
-            sometimes!(TentativeLockReleased);
-            self.changed.push_back(id);
-        } else if let Some(request) = self.take_running(id) {
-            sometimes!(TentativeWaitEnded);
-            self.run_in_workspace(cx, id, request, None);
-        }
-    }
-
     /// Ends the transaction if it cannot continue.
     pub(super) fn end_if_lost(&mut self, cx: &TransactionContext, id: TransactionId) {
         // A transaction that is not in the writer delays no one, so it outlives a late request.
-        while self.in_writer() != Some(id)
+        while self.in_writer != Some(id)
             && let Some(open) = self.open.get_mut(&id)
             && let Some(late) = open.waiting.iter().position(|request| cx.now >= request.deadline)
             && let Some(request) = open.waiting.remove(late)
@@ -232,7 +135,7 @@ impl Transactions {
             let closed =
                 "its read snapshot ended because the copy was restored, resynced or reopened";
             return match reached {
-                _ if !cx.copy.is_open() && matches!(open.state, State::ReadOnly(_, Some(_))) => {
+                _ if !cx.copy.is_open() && matches!(open.place, Place::Snapshot(_, Some(_))) => {
                     Some(Loss::aborted(closed))
                 }
                 Some(Limit::Age(limit)) => Some(snapshot_expired("age", limit)),
@@ -240,11 +143,11 @@ impl Transactions {
                 Some(Limit::Request) | None => None,
             };
         };
-        let (conditions, (epoch, rights)) = (Conditions::of(cx), open.begun_with);
+        let conditions = Conditions::of(cx);
         if conditions.term != Some(term) {
             return Some(Failover::OwnerChanged.into());
         }
-        if conditions.epoch != Some(epoch) {
+        if conditions.epoch != Some(open.epoch) {
             return Some(Failover::CopyFailed.into());
         }
         if cx.is_sealed {
@@ -253,16 +156,18 @@ impl Transactions {
         if self.holds_lock(id) && cx.raft.is_transferring() {
             return Some(Failover::OwnerTransferring.into());
         }
-        if rights != conditions.rights {
-            return Some(Loss::aborted("the shard's static owner changed"));
-        }
-        if self.pipeline.has_failed_predecessor(id) {
-            return Some(predecessor_failed());
-        }
-        Some(Loss::Aborted(match reached? {
-            Limit::Age(limit) => format!("it reached the time limit of {} ms", limit.as_millis()),
-            Limit::Idle(limit) => format!("it reached the idle limit of {} ms", limit.as_millis()),
-            Limit::Request => "one of its requests timed out".to_owned(),
-        }))
+        Some(match reached? {
+            Limit::Age(limit) => {
+                Loss::Aborted(format!("it reached the time limit of {} ms", limit.as_millis()))
+            }
+            Limit::Idle(limit) => idle_loss(limit),
+            Limit::Request => Loss::aborted("one of its requests timed out"),
+        })
     }
+}
+
+/// When an unused workspace with changes is closed, so that it takes no memory and pins no WAL.
+fn workspace_expiry(cx: &TransactionContext, open: &Open) -> Option<Time> {
+    let is_unused = open.private()?.workspace.is_some() && open.phase() != Some(Phase::Executing);
+    (is_unused && open.has_changes()).then(|| open.idle_since + cx.limits.writer_patience())
 }

@@ -1,36 +1,42 @@
-//! The table of a copy's interactive transactions, whose statements arrive in several requests.
+//! The scheduler of a copy's interactive transactions, whose statements arrive in several requests.
 //!
-//! An open transaction is in one of three states:
+//! A transaction of the owner runs in a *workspace* on a committed state, and keeps a journal. Its
+//! commit joins a batch, in which the engine's writer repeats the journal. A statement that a workspace
+//! cannot run *escalates* the transaction: it moves to the writer, and is a batch of its own.
 //!
 //! ```text
-//! Begin --> Private ---------+
-//!   |          | escalation  +--> Committing --> Ended
-//!   +-----> Locked ----------+
+//! Begin --> Workspace --------+
+//!              | escalation   +--> committing --> ended
+//!              +--> Writer ---+
 //!
-//! Begin --> ReadOnly --------------------------> Ended
+//! Begin --> Snapshot -----------------------------> ended
 //! ```
 //!
-//! A *locked* transaction is a batch of its own. It stays open in the owner's engine, and its
-//! changes become one log entry when it commits. A *private* one runs in a workspace and keeps a
-//! journal. If it is concurrent it may write there, and its commit repeats the journal in an
-//! ordinary batch. Otherwise its first write *escalates* it: it takes the lock, repeats the journal
-//! and continues as a locked transaction. While transactions wait for the lock, its holder stays
-//! private if it can, so that the [next one](successors) need not wait until the commit is durable.
+//! The mode says only when a transaction takes the write lock: at `BEGIN`, at its first write, or never.
+//! It releases the lock when its commit is queued. A step of the next holder that depends on such a
+//! pending commit waits for it, and runs again.
+//!
+//! | Module | Its job |
+//! |---|---|
+//! | [`locks`] | Who holds which key, and the queue of all requests that wait for one |
+//! | [`waits`] | How long they wait, and when a holder loses its keys |
+//! | [`commits`] | What the latest commits change, which a snapshot may lack |
+//! | [`steps`], [`escalation`], [`commit`] | The way of a request through the workspace or the writer |
+//! | [`profiles`] | Predictions, which affect only when keys are taken |
+//! | [`grace`] | The time in which a new owner admits only former holders of the lock |
+//!
 //! Invariants:
 //!
-//! * No other write runs while a transaction holds the lock, apart from the commits of earlier
-//!   holders. Other writers wait in order of arrival, and while one waits the transaction may be
-//!   idle only briefly.
+//! * A result comes from a committed state and the transaction's own changes. Only a generated rowid
+//!   follows those of pending commits.
+//! * Only the engine's writer changes the copy, and it accepts a journal only if every step has the
+//!   same result again. What commits is therefore a serial execution, in which the engine chooses all
+//!   rowids. Keys and dependencies only prevent conflicts.
+//! * No write reaches the writer's queue while a transaction holds the lock.
 //! * A transaction of the owner never outlives its Raft term or a reopening of the copy. An abort
 //!   rolls it back entirely, and its next request receives the reason.
 //! * A transaction runs one request at a time, and only the step that follows those that its client
 //!   has seen. One that has ended is never run again.
-//! * Only the engine's writer changes the copy, and it accepts a journal only if every step has the
-//!   same result again. What commits is therefore a serial execution, in which the engine chooses
-//!   all rowids. [`claims`], [`ends`] and [`profiles`] only make conflicts rare; safety depends on
-//!   none of them.
-//! * A leadership transfer to the preferred owner and a restore wait for the locked transaction, and
-//!   block new ones. Sealing and a change of the owner's rights abort all transactions.
 //!
 //! A commit that reaches the engine always ends the transaction: if a deferred foreign key fails,
 //! everything is rolled back. This differs from SQLite, where a failed `COMMIT` leaves the
@@ -39,24 +45,24 @@
 
 mod activity;
 mod begin;
-mod claims;
 mod commit;
+mod commits;
 mod deadlines;
-mod ends;
+mod escalation;
+mod grace;
 mod history;
-mod locked;
-mod pipeline;
-mod private;
+mod locks;
 mod profiles;
 mod shares;
 mod snapshots;
-mod successors;
+mod steps;
 mod table;
 mod waits;
 
 pub use activity::OpenTransaction;
-pub(super) use ends::EndGate;
+pub(super) use grace::Grace;
 pub use shares::SnapshotShares;
 pub use snapshots::too_many_snapshots;
 pub use table::TransactionCounters;
 pub(super) use table::{Action, TransactionContext, Transactions};
+pub(super) use waits::Gate;

@@ -1,28 +1,23 @@
-//! The owner's statistics on transactions, by the *shape* of a statement: its text without literals.
+//! The owner's predictions, by the *shape* of a statement: its text without literals.
 //!
-//! Applications run a few kinds of transaction again and again, and the first statement usually tells
-//! them apart. Its profile says whether such transactions write, and whether they keep conflicting.
-//! Whether one writes often depends on whether that statement finds rows, as with a job queue.
+//! Applications run a few kinds of transaction again and again, and a statement usually tells them
+//! apart. These are the scheduler's only heuristics. Each decides whether a transaction takes a key
+//! before it is certain to need that, and names the scenario in which it pays. The benchmark
+//! `heuristics_pay` runs those: without profiles, each costs from 1.8 to 5 times as much.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hash as _;
-use std::time::Duration;
 
-use super::private::Private;
-use crate::api::ShardLimits;
 use quorate_engine::Fingerprint;
-use quorate_raft::time::Time;
+use quorate_sql::Statements;
 use quorate_sql::lexer::{Token, Tokens};
-use quorate_sql::{SqlError, Statements};
 
 /// Only this many bytes at the start of a step count towards its shape.
 const SHAPE_BYTES_MAX: usize = 8 * 1024;
-/// Transactions take the lock once this many of their last 16 validations have failed.
+/// Transactions take the lock while this many of the last 16 have had a conflict. The documented retry
+/// loop makes one attempt more.
 const CONFLICTS_MAX: u32 = 4;
-/// They do so for this long at first, and twice as long each time that the conflicts return.
-const LOCKED_PERIOD_MIN: Duration = Duration::from_secs(1);
-const LOCKED_PERIOD_MAX: Duration = Duration::from_secs(32);
-/// A statement takes no claims after this many waits in a row have not changed its result. Where
+/// A statement takes no rows after this many waits in a row have not changed its result. Where
 /// queries overlap in rows that only some of them change, many waits are in vain although the others
 /// prevent conflicts, so a short run must not count.
 /// Test: `a_few_vain_waits_do_not_end_the_claims_of_a_query`.
@@ -49,57 +44,75 @@ pub(super) fn shape_of(step: &Statements) -> Fingerprint {
     })
 }
 
-/// Whether a transaction will write, judging by the last eight with the same first statement.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Prediction {
-    /// None of them did, and there were at least two.
-    Reader,
-    /// All of them did.
-    Writer,
-    Unknown,
-}
-
-/// Whether the last eight transactions wrote: one bit each, with the latest in the lowest.
+/// What is known about one shape.
 #[derive(Clone, Copy, Debug)]
-struct Outcomes {
-    writers: u8,
-    readers: u8,
+pub(super) struct Profile {
+    /// Which of the last eight transactions that began with it wrote, with the latest in the lowest
+    /// bit: those in which it returned no rows, and the others. That tells the workers of a job queue
+    /// who have found a job from those who have not.
+    writers: [u8; 2],
+    /// Whether it returned rows in the last of them.
+    had_rows: bool,
+    /// Whether any of them has written.
+    pub has_written: bool,
+    /// Which of the last sixteen had a conflict.
+    conflicts: u16,
+    vain_waits: u8,
+    /// The end of the table in which the statement has generated a rowid. Taking that beforehand
+    /// saves an execution while other transactions wait. Scenario: `generated ids`.
+    pub end: Option<Fingerprint>,
 }
 
-impl Default for Outcomes {
+impl Default for Profile {
     fn default() -> Self {
         // Two readers shift these bits out.
-        Self { writers: 0b1100_0000, readers: 0 }
-    }
-}
-
-impl Outcomes {
-    fn record(&mut self, has_written: bool) {
-        self.writers = self.writers << 1 | u8::from(has_written);
-        self.readers = self.readers << 1 | u8::from(!has_written);
-    }
-
-    fn predict(self) -> Prediction {
-        match self {
-            Self { writers: 0, .. } => Prediction::Reader,
-            Self { readers: 0, writers } if writers & 1 == 1 => Prediction::Writer,
-            _ => Prediction::Unknown,
+        let writers = [0b1100_0000; 2];
+        Self {
+            writers,
+            had_rows: false,
+            has_written: false,
+            conflicts: 0,
+            vain_waits: 0,
+            end: None,
         }
     }
 }
 
-#[derive(Debug, Default)]
-struct Profile {
-    all: Outcomes,
-    /// Those of the transactions in which the statement returned no rows, and those of the others.
-    by_result: [Outcomes; 2],
-    last_write: Option<Time>,
-    /// One bit per validation, with the latest in the lowest.
-    conflicts: u16,
-    /// Until when concurrent transactions take the lock, and the length of that period. It begins
-    /// with the next such transaction, because a retry may come after any delay.
-    locked: Option<(Option<Time>, Duration)>,
-    vain_waits: u8,
+impl Profile {
+    /// How many of the last eight transactions wrote. `has_rows` is known once the statement has run.
+    ///
+    /// If any did, a plain transaction takes the lock before it reads, or its write would conflict.
+    /// Otherwise it takes none, and readers do not take turns. Scenario: `readers`.
+    pub(super) fn writers(&self, has_rows: Option<bool>) -> u32 {
+        self.writers[usize::from(has_rows.unwrap_or(self.had_rows))].count_ones()
+    }
+
+    pub(super) fn record_outcome(&mut self, has_rows: bool, writes: bool) {
+        let writers = &mut self.writers[usize::from(has_rows)];
+        *writers = *writers << 1 | u8::from(writes);
+        (self.had_rows, self.has_written) = (has_rows, self.has_written || writes);
+    }
+
+    /// Whether a concurrent transaction should run as a plain one. Batches ignore the rows that it holds, and
+    /// could make it conflict for ever. Scenario: `beside batches`.
+    pub(super) fn keeps_conflicting(&self) -> bool {
+        self.conflicts.count_ones() >= CONFLICTS_MAX
+    }
+
+    pub(super) fn record_validation(&mut self, has_conflict: bool) {
+        self.conflicts = self.conflicts << 1 | u16::from(has_conflict);
+    }
+
+    /// Whether the statement gains nothing from holding rows, like a query of settings that all
+    /// transactions read. Scenario: `shared settings`.
+    pub(super) fn waits_in_vain(&self) -> bool {
+        self.vain_waits >= VAIN_WAITS_MAX
+    }
+
+    /// Records whether waiting for another transaction's commit changes the statement's result.
+    pub(super) fn record_wait(&mut self, helps: bool) {
+        self.vain_waits = if helps { 0 } else { self.vain_waits.saturating_add(1) };
+    }
 }
 
 /// The profiles of the most recently introduced shapes.
@@ -108,114 +121,36 @@ pub(super) struct Profiles {
     by_shape: BTreeMap<Fingerprint, Profile>,
     /// The shapes that have a profile, oldest first.
     shapes: VecDeque<Fingerprint>,
-    /// Whether any statement has reached [`VAIN_WAITS_MAX`].
-    has_vain_waits: bool,
 }
 
 impl Profiles {
-    fn profile(&mut self, shape: Fingerprint, max: usize) -> &mut Profile {
+    pub(super) fn get(&self, shape: Fingerprint) -> Profile {
+        self.by_shape.get(&shape).copied().unwrap_or_default()
+    }
+
+    /// Changes the profile of `shape`, and keeps at most `max`.
+    pub(super) fn update(
+        &mut self,
+        shape: Fingerprint,
+        max: usize,
+        change: impl FnOnce(&mut Profile),
+    ) {
         if !self.by_shape.contains_key(&shape) {
-            if self.shapes.len() >= max
-                && let Some(oldest) = self.shapes.pop_front()
-            {
-                self.by_shape.remove(&oldest);
-            }
             self.shapes.push_back(shape);
         }
-        self.by_shape.entry(shape).or_default()
-    }
-
-    fn outcomes(&self, first: Fingerprint, has_rows: Option<bool>) -> Outcomes {
-        let Some(profile) = self.by_shape.get(&first) else { return Outcomes::default() };
-        has_rows.map_or(profile.all, |has_rows| profile.by_result[usize::from(has_rows)])
-    }
-
-    /// `has_rows` says whether the first statement has returned rows, once it has run.
-    pub(super) fn predict(&self, first: Fingerprint, has_rows: Option<bool>) -> Prediction {
-        self.outcomes(first, has_rows).predict()
-    }
-
-    /// Whether at least a quarter of the last such transactions wrote. Also true if there were none.
-    pub(super) fn often_writes(&self, first: Fingerprint, has_rows: Option<bool>) -> bool {
-        let Outcomes { writers, readers } = self.outcomes(first, has_rows);
-        4 * writers.count_ones() >= writers.count_ones() + readers.count_ones()
-    }
-
-    /// When a transaction that began with this shape last started to write.
-    pub(super) fn last_write(&self, first: Fingerprint) -> Option<Time> {
-        self.by_shape.get(&first)?.last_write
-    }
-
-    /// Records that a transaction has started to write at this time, or has ended without writing.
-    pub(super) fn record_outcome(
-        &mut self,
-        (first, has_rows): (Fingerprint, Option<bool>),
-        wrote: Option<Time>,
-        max: usize,
-    ) {
-        let profile = self.profile(first, max);
-        profile.all.record(wrote.is_some());
-        if let Some(has_rows) = has_rows {
-            profile.by_result[usize::from(has_rows)].record(wrote.is_some());
+        change(self.by_shape.entry(shape).or_default());
+        if self.shapes.len() > max
+            && let Some(oldest) = self.shapes.pop_front()
+        {
+            self.by_shape.remove(&oldest);
         }
-        profile.last_write = wrote.or(profile.last_write);
-    }
-
-    /// Whether a concurrent transaction that begins with this shape now should take the lock.
-    pub(super) fn keeps_conflicting(&mut self, first: Fingerprint, now: Time) -> bool {
-        let locked = self.by_shape.get_mut(&first).and_then(|profile| profile.locked.as_mut());
-        locked.is_some_and(|(until, period)| now < *until.get_or_insert(now + *period))
-    }
-
-    /// Records whether the journal of a concurrent transaction has repeated.
-    pub(super) fn record_validation(
-        &mut self,
-        private: &Private,
-        conflict: Option<&SqlError>,
-        (now, limits): (Time, &ShardLimits),
-    ) {
-        if !private.is_concurrent {
-            return;
-        }
-        let Some(first) = private.first else { return };
-        let step = conflict.and_then(|error| private.journal.steps().get(error.statement));
-        if let Some(step) = step {
-            self.record_wait(shape_of(&step.transaction), true, limits.profiles_max);
-        }
-        let profile = self.profile(first, limits.profiles_max);
-        profile.conflicts = profile.conflicts << 1 | u16::from(conflict.is_some());
-        if conflict.is_none() || profile.conflicts.count_ones() < CONFLICTS_MAX {
-            return;
-        }
-        let period = match profile.locked {
-            Some((until, _)) if until.is_none_or(|until| now < until) => return,
-            Some((Some(until), last)) if now.since(until) < last => {
-                (last * 2).min(LOCKED_PERIOD_MAX)
-            }
-            _ => LOCKED_PERIOD_MIN,
-        };
-        profile.locked = Some((None, period));
-    }
-
-    /// Records whether waiting for another transaction's commit changes a statement's result.
-    pub(super) fn record_wait(&mut self, shape: Fingerprint, helps: bool, max: usize) {
-        let profile = self.profile(shape, max);
-        profile.vain_waits = if helps { 0 } else { profile.vain_waits.saturating_add(1) };
-        let is_vain = profile.vain_waits >= VAIN_WAITS_MAX;
-        self.has_vain_waits |= is_vain;
-    }
-
-    /// Whether `step` gains nothing from claims, like a query of data that rarely changes.
-    pub(super) fn waits_in_vain(&self, step: &Statements) -> bool {
-        self.has_vain_waits
-            && self.by_shape.get(&shape_of(step)).is_some_and(|it| it.vain_waits >= VAIN_WAITS_MAX)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_sql::{Journal, Statement};
+    use quorate_sql::Statement;
 
     fn shape(sql: &str) -> Fingerprint {
         shape_of(&Statements::new(vec![Statement::new(sql)]))
@@ -231,33 +166,13 @@ mod tests {
 
     #[test]
     fn one_writer_outweighs_seven_readers() {
-        let (mut profiles, first) = (Profiles::default(), shape("SELECT 1"));
-        let mut after = |wrote: bool| {
-            profiles.record_outcome((first, None), wrote.then_some(Time::ZERO), 1);
-            profiles.predict(first, None)
+        let mut profile = Profile::default();
+        let mut may_write_after = |writes: bool| {
+            profile.record_outcome(true, writes);
+            profile.writers(None) > 0
         };
-        assert_eq!([after(false), after(false)], [Prediction::Unknown, Prediction::Reader]);
-        assert_eq!(after(true), Prediction::Unknown);
-        assert!((0..7).all(|_| after(false) == Prediction::Unknown));
-        assert_eq!(after(false), Prediction::Reader);
-        assert_eq!([true; 8].map(after)[6..], [Prediction::Unknown, Prediction::Writer]);
-    }
-
-    #[test]
-    fn conflicts_that_return_double_the_time_under_the_lock() {
-        let (mut profiles, first, limits) =
-            (Profiles::default(), shape("a"), ShardLimits::default());
-        let private = Private { first: Some(first), ..Private::new(true, Journal::default()) };
-        let (conflict, at) =
-            (SqlError::unrecorded_conflict(), |s| Time::ZERO + Duration::from_secs(s));
-        for (second, count, locked_seconds) in
-            [(0, 3, 0), (0, 9, 1), (1, 1, 2), (3, 1, 4), (99, 1, 1)]
-        {
-            for _ in 0..count {
-                profiles.record_validation(&private, Some(&conflict), (at(second), &limits));
-            }
-            let locked = (second..).take_while(|s| profiles.keeps_conflicting(first, at(*s)));
-            assert_eq!(locked.count(), locked_seconds);
-        }
+        assert_eq!([false, false, true].map(&mut may_write_after), [true, false, true]);
+        assert!((0..7).all(|_| may_write_after(false)));
+        assert!(!may_write_after(false));
     }
 }

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use super::escalation::different_results;
 use super::history::End;
-use super::locked::different_results;
 use super::shares::SnapshotShares;
-use super::table::{Action, Open, Running, Stage, State, TransactionContext, Transactions};
+use super::table::{Action, Open, Phase, Place, Running, TransactionContext, Transactions};
 use crate::api::{RequestId, ShardRequest};
 use crate::reads::{QueryEnd, Read, SnapshotAccess};
 use quorate_engine::{SnapshotKey, Work};
@@ -41,7 +41,7 @@ pub(super) fn snapshot_expired(name: &str, limit: Duration) -> Loss {
 impl Transactions {
     /// The number of snapshots that are open or being opened.
     pub(crate) fn snapshot_count(&self) -> usize {
-        self.open.values().filter(|open| matches!(open.state, State::ReadOnly(..))).count()
+        self.open.values().filter(|open| matches!(open.place, Place::Snapshot(..))).count()
     }
 
     /// Whether `id` is that of a query for which [`Self::on_query`] must be called.
@@ -63,14 +63,14 @@ impl Transactions {
             Op::Resume(resume) => resume.journal.steps().first(),
             _ => None,
         };
-        let stage = if first.is_some() { Stage::Repeating(0) } else { Stage::Executing };
+        let phase = if first.is_some() { Phase::Repeating(0) } else { Phase::Executing };
         let statements = first.map_or(&*request.transaction, |step| &step.transaction).clone();
         let statements = Work::from(statements).on_behalf_of(&request.transaction);
         let access = SnapshotAccess::Open(key);
         let consistency = request.op.consistency().unwrap_or(Consistency::Local);
         self.query(id, (request.id, request.deadline), statements, (access, consistency));
-        let mut open = Open::new(cx, &request, State::ReadOnly(key, None));
-        open.running = Some(Running::new(request, stage));
+        let mut open = Open::new(cx, &request, Place::Snapshot(key, None));
+        open.running = Some(Running::new(request, phase));
         let previous = self.open.insert(id, open);
         self.changed.push_back(id);
         assert!(previous.is_none(), "transaction ids are not reused");
@@ -119,7 +119,7 @@ impl Transactions {
     ) {
         let access = (SnapshotAccess::Existing(key), Consistency::Local);
         self.query(id, (request.id, request.deadline), request.transaction.clone(), access);
-        self.set_running(id, Running::new(request, Stage::Executing));
+        self.set_running(id, Running::new(request, Phase::Executing));
     }
 
     /// Handles the response to [`Action::Query`], or the failure of [`Action::PrivateStep`].
@@ -133,7 +133,7 @@ impl Transactions {
         if let (Some(_), Some(error)) = (id.term(), response.reply.error()) {
             return self.on_private_failure(cx, (id, key), error.clone());
         }
-        let Some(Open { state: State::ReadOnly(_, opened), running, idle_since, .. }) =
+        let Some(Open { place: Place::Snapshot(_, opened), running, idle_since, .. }) =
             self.open.get_mut(&id)
         else {
             return self.actions.push_back(Action::CloseSnapshot(key));
@@ -155,10 +155,10 @@ impl Transactions {
         &mut self,
         cx: &TransactionContext,
         id: TransactionId,
-        Running { request, stage, .. }: Running,
+        Running { request, phase, .. }: Running,
         (key, at, mut response): (SnapshotKey, Position, Response),
     ) {
-        if let (Op::Resume(resume), Stage::Repeating(index)) = (&request.op, stage) {
+        if let (Op::Resume(resume), Phase::Repeating(index)) = (&request.op, phase) {
             let steps = resume.journal.steps();
             if Digest::of_response(&response) != Some(steps[index].digest) {
                 self.end(cx, id, End::RolledBack);
@@ -168,7 +168,7 @@ impl Transactions {
                 let ids = (request.id, request.deadline);
                 let statements =
                     Work::from(next.transaction.clone()).on_behalf_of(&request.transaction);
-                open.running = Some(Running::new(request, Stage::Repeating(index + 1)));
+                open.running = Some(Running::new(request, Phase::Repeating(index + 1)));
                 let access = (SnapshotAccess::Existing(key), Consistency::Local);
                 return self.query(id, ids, statements, access);
             }
@@ -191,7 +191,7 @@ impl Transactions {
         request: &ShardRequest,
         (end, mut response): (QueryEnd, Response),
     ) {
-        let was_open = |open: &Open| matches!(open.state, State::ReadOnly(_, Some(_)));
+        let was_open = |open: &Open| matches!(open.place, Place::Snapshot(_, Some(_)));
         let released =
             "its read snapshot was released because the WAL grew too large or a read failed";
         if self.open.get(&id).is_some_and(was_open) && end != QueryEnd::NotRun {

@@ -4,25 +4,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::claims::Claims;
+use super::commits::Commits;
 use super::deadlines::Conditions;
-use super::ends::TableEnds;
 use super::history::{End, History};
-use super::pipeline::Pipeline;
-use super::private::Private;
+use super::locks::{Key, Locks};
 use super::profiles::Profiles;
-use super::waits::Attempt;
+use super::steps::Private;
 use crate::activity::{summarize, summary};
 use crate::api::{RequestId, ShardLimits, ShardPolicy, ShardRequest};
 use crate::copy::LocalCopy;
 use crate::reads::Read;
 use quorate_configuration::Caller;
-use quorate_engine::{SnapshotKey, Work, WriteRights};
+use quorate_engine::{PrivateStep, SnapshotKey, Work, WriteRights};
 use quorate_raft::Raft;
 use quorate_raft::ids::Index;
 use quorate_raft::time::Time;
 use quorate_sql::{
-    Loss, Op, Position, Reply, RequestError, Response, StepCount, TransactionId, TransactionKey,
+    ClientConnection, Grant, Loss, Op, Position, Reply, RequestError, Response, StepCount,
+    TransactionId, TransactionKey,
 };
 
 /// What the table needs to know about the rest of its shard.
@@ -36,14 +35,10 @@ pub(crate) struct TransactionContext<'a> {
     pub is_sealed: bool,
     /// Whether the engine's writer accepts another call.
     pub can_call_engine: bool,
-    /// The number of requests that wait for the write lock.
-    pub queued: usize,
-    /// Whether the first of them belongs to a transaction.
-    pub has_queued_transaction: bool,
-    /// Whether a leadership transfer or a restore waits for it too.
-    pub has_other_waiters: bool,
-    /// Whether the writer has any request, queued or started.
-    pub has_writes: bool,
+    /// Whether a leadership transfer or a restore waits for the open transactions.
+    pub is_draining: bool,
+    /// The end of the [grace period](super::grace).
+    pub grace_end: Time,
 }
 
 /// What the shard must do for the table, in order and before it makes any other engine call.
@@ -56,17 +51,19 @@ pub(crate) enum Action {
     Step(TransactionId, RequestId, Work),
     /// Roll the writer's transaction back.
     Rollback,
-    /// Commit the locked transaction with [`Transactions::start_commit`], or answer the request.
+    /// Commit the writer's transaction with [`Transactions::start_commit`], or answer the request.
     Commit(ShardRequest),
     /// Acknowledge a commit without changes, once a quorum confirms that this replica still leads.
     Confirm(ShardRequest),
-    /// Add a step or commit to the end of the writer's queue. If the writer refuses it, call
-    /// [`Transactions::on_refused`] instead of answering.
-    Enqueue(ShardRequest),
+    /// Add a request to the end of the writer's queue. If it belongs to a transaction and the writer
+    /// refuses it, call [`Transactions::on_refused`] instead of answering.
+    Write(ShardRequest),
     /// Remove a request from that queue without answering it.
     Dequeue(RequestId),
-    /// Return a request to the head of that queue.
-    Requeue(ShardRequest),
+    /// Handle a request as if it had just arrived.
+    Retry(ShardRequest),
+    /// Tell the writer that a transaction has taken the lock.
+    LockTaken,
     /// Run a query on a snapshot, and pass its response to [`Transactions::on_query`].
     Query(Read),
     /// Run a step in a workspace. A new one has an index, and opens once the copy has that and
@@ -103,46 +100,52 @@ pub struct TransactionCounters {
 #[derive(Debug)]
 pub(super) struct Running {
     pub request: ShardRequest,
-    pub stage: Stage,
-    /// An execution of the step whose result has been withheld.
-    pub attempt: Option<Box<Attempt>>,
+    pub phase: Phase,
+    /// The result of the step's last execution, which its client has not received.
+    pub withheld: Option<Box<Withheld>>,
+    /// How often the step has been repeated on a newer snapshot.
+    pub repetitions: u8,
+    /// Whether it has stopped waiting for keys that it can do without.
+    pub goes_ahead: bool,
 }
 
 impl Running {
-    pub(super) fn new(request: ShardRequest, stage: Stage) -> Self {
-        Self { request, stage, attempt: None }
+    pub(super) fn new(request: ShardRequest, phase: Phase) -> Self {
+        Self { request, phase, withheld: None, repetitions: 0, goes_ahead: false }
     }
+}
+
+/// An execution of a step in a workspace.
+#[derive(Debug)]
+pub(super) struct Withheld {
+    pub at: Position,
+    pub step: PrivateStep,
+    /// During a repetition: the workspace of this execution, if it has no changes. The transaction
+    /// returns to it if its journal does not repeat, because it may never write.
+    pub workspace: Option<SnapshotKey>,
 }
 
 /// How far a running request has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stage {
-    /// It waits for the write lock, which it needs. A step with an [`Attempt`] only waits for the
-    /// lock to be free; see [`super::ends`].
+pub(super) enum Phase {
+    /// It is in the queue of the lock table.
+    Waiting,
+    /// It holds the lock, and the writer has earlier work to finish.
     Queued,
-    /// It has waited for the write lock since this time, and can do without.
-    QueuedTentatively(Time),
-    /// It waits for other transactions' claims. It goes ahead at this time, unless it
-    /// [waits as for the lock](Transactions::busy_at).
-    Claiming(Time),
-    /// The engine is beginning the transaction.
-    Locking,
     /// A reader is repeating the step of the journal with this index.
     Repeating(usize),
-    /// The engine is running the request's own statements.
+    /// The engine has it.
     Executing,
 }
 
 /// Where the statements of a transaction run.
 #[derive(Debug)]
-pub(super) enum State {
+pub(super) enum Place {
     /// On a snapshot, whose position is known once it is open. Every result is checked against that
     /// position, so the engine may release the snapshot without a client seeing different data.
-    ReadOnly(SnapshotKey, Option<Position>),
-    /// In a private workspace, without the engine's writer.
-    Private(Box<Private>),
-    /// In the engine's writer.
-    Locked,
+    Snapshot(SnapshotKey, Option<Position>),
+    Workspace(Box<Private>),
+    Writer,
 }
 
 /// A transaction that has begun on this copy and has not ended yet.
@@ -156,8 +159,17 @@ pub(super) struct Open {
     /// The start of the last statements that it has sent.
     pub last_sql: String,
     pub begun: Time,
-    /// The copy's epoch and the owner's rights at that time.
-    pub begun_with: (u64, WriteRights),
+    /// The copy's epoch at that time.
+    pub epoch: u64,
+    /// Whether the owner has had the right to insert since. The transaction keeps it, so that it can
+    /// finish before the shard moves to a new static owner.
+    pub may_insert: bool,
+    /// The connection of its last request, if that came from a failover client.
+    pub connection: Option<ClientConnection>,
+    /// When that connection closed.
+    pub disconnected: Option<Time>,
+    /// Its place among the holders of the lock and of ends, while it is one.
+    pub grant: Option<Grant>,
     /// When the last request completed.
     pub idle_since: Time,
     /// When the last [`Op::KeepAlive`] arrived.
@@ -165,14 +177,14 @@ pub(super) struct Open {
     pub steps: StepCount,
     pub running: Option<Running>,
     pub waiting: VecDeque<ShardRequest>,
-    pub state: State,
+    pub place: Place,
 }
 
 impl Open {
-    pub(super) fn new(cx: &TransactionContext, begin: &ShardRequest, state: State) -> Self {
+    pub(super) fn new(cx: &TransactionContext, begin: &ShardRequest, place: Place) -> Self {
         Self {
             // A repeated read-only `Begin` gets a snapshot of its own.
-            unclaimed_key: if matches!(state, State::ReadOnly(..)) {
+            unclaimed_key: if matches!(place, Place::Snapshot(..)) {
                 None
             } else {
                 begin.op.begins()
@@ -181,13 +193,17 @@ impl Open {
             client: begin.transaction.client,
             last_sql: summary(&begin.op, &begin.transaction),
             begun: cx.now,
-            begun_with: (cx.copy.epoch(), cx.policy.rights()),
+            epoch: cx.copy.epoch(),
+            may_insert: cx.policy.rights() == WriteRights::Owner,
+            connection: begin.transaction.connection,
+            disconnected: None,
+            grant: None,
             idle_since: cx.now,
             kept_alive: cx.now,
             steps: 0,
             running: None,
             waiting: VecDeque::new(),
-            state,
+            place,
         }
     }
 
@@ -195,51 +211,41 @@ impl Open {
         self.running.is_none() && self.waiting.is_empty()
     }
 
-    pub(super) fn stage(&self) -> Option<Stage> {
-        self.running.as_ref().map(|running| running.stage)
+    pub(super) fn phase(&self) -> Option<Phase> {
+        self.running.as_ref().map(|running| running.phase)
     }
 
-    /// Whether its step has run before, and the result was withheld.
-    pub(super) fn has_attempt(&self) -> bool {
-        self.running.as_ref().is_some_and(|running| running.attempt.is_some())
-    }
-
-    /// Whether it has written or taken the lock, or has a step that is waiting to write.
-    pub(super) fn has_written(&self) -> bool {
-        let attempt = self.running.as_ref().and_then(|running| running.attempt.as_ref());
+    /// Whether it has written, or the step whose result is withheld has.
+    pub(super) fn has_changes(&self) -> bool {
+        let withheld = self.running.as_ref().and_then(|running| running.withheld.as_ref());
         self.private().is_none_or(|private| private.has_written)
-            || attempt.is_some_and(|attempt| attempt.step.result.changed)
+            || withheld.is_some_and(|withheld| withheld.step.result.changed)
+    }
+
+    /// Whether it writes or has asked for the lock. See [`super::waits`].
+    pub(super) fn is_firm(&self) -> bool {
+        self.has_changes()
+            || self.private().is_some_and(|private| private.wants_lock)
+            || self.running.as_ref().is_some_and(|running| running.request.transaction.writes())
+    }
+
+    /// The grant that its client presents if it replays the transaction.
+    pub(super) fn client_grant(&self) -> Option<Grant> {
+        self.connection.and(self.grant)
+    }
+
+    /// Records that its client is alive, and where it is connected.
+    pub(super) fn note_request(&mut self, request: &ShardRequest) {
+        (self.connection, self.disconnected) = (request.transaction.connection, None);
     }
 
     pub(super) fn private(&self) -> Option<&Private> {
-        if let State::Private(private) = &self.state { Some(private) } else { None }
+        if let Place::Workspace(private) = &self.place { Some(private) } else { None }
     }
 
     pub(super) fn private_mut(&mut self) -> Option<&mut Private> {
-        if let State::Private(private) = &mut self.state { Some(private) } else { None }
+        if let Place::Workspace(private) = &mut self.place { Some(private) } else { None }
     }
-}
-
-/// The write lock, while a transaction holds it.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Lock {
-    pub id: TransactionId,
-    pub hold: Hold,
-}
-
-/// How a transaction holds the write lock.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Hold {
-    /// Since this time, to read in its workspace. It may never write, so it does not keep others
-    /// waiting for long.
-    Tentative(Time),
-    /// A concurrent transaction holds it only until something else needs it. See
-    /// [`super::successors`].
-    Yielding,
-    /// Since this time, to write in its workspace.
-    Workspace(Time),
-    /// The transaction is open in the engine's writer.
-    Writer,
 }
 
 /// The interactive transactions of one copy. See the [module documentation](super).
@@ -248,16 +254,14 @@ pub(crate) struct Transactions {
     pub(super) open: BTreeMap<TransactionId, Open>,
     /// The transactions whose commit the writer has, and why one must not run it any more.
     pub(super) committing: BTreeMap<TransactionId, (Open, Option<Loss>)>,
-    pub(super) lock: Option<Lock>,
+    /// The holder of the lock, if it is open in the engine's writer.
+    pub(super) in_writer: Option<TransactionId>,
+    pub(super) locks: Locks,
+    pub(super) commits: Commits,
     pub(super) history: History,
-    pub(super) claims: Claims,
-    pub(super) ends: TableEnds,
     pub(super) profiles: Profiles,
-    pub(super) pipeline: Pipeline,
-    /// The requests that [`Action::Enqueue`] has given to the writer.
+    /// The requests of transactions that [`Action::Write`] has given to the writer.
     pub(super) enqueued: BTreeMap<RequestId, TransactionId>,
-    /// How many of them are [`Stage::QueuedTentatively`].
-    pub(super) tentative_waiters: usize,
     /// The queries and private steps that have not been answered. They may outlive their
     /// transactions.
     pub(super) queries: BTreeMap<RequestId, (TransactionId, SnapshotKey)>,
@@ -268,12 +272,16 @@ pub(crate) struct Transactions {
     pub(super) workspaces: BTreeSet<SnapshotKey>,
     /// The total size of the journals of private transactions.
     pub(super) journal_bytes: usize,
-    /// Numbers the owner's transactions, and all snapshots and workspaces.
+    /// Numbers the owner's transactions and grants, and all snapshots and workspaces.
     pub(super) count: u64,
     /// The transactions that have changed since the last [`Self::drive`].
     pub(super) changed: VecDeque<TransactionId>,
-    /// No transaction without the lock has a deadline before this time, under these conditions.
+    /// No transaction has a deadline before this time, under these conditions.
     pub(super) next_scan: Option<(Time, Conditions)>,
+    /// When the waiters are next checked against their time limits.
+    pub(super) next_check: Option<Time>,
+    /// When a waiter has last reached one.
+    pub(super) last_timeout: Option<Time>,
     pub(super) counters: TransactionCounters,
     pub(super) actions: VecDeque<Action>,
 }
@@ -285,7 +293,7 @@ impl Transactions {
 
     /// Whether [`Self::drive`] has nothing to watch. Transactions may still be committing.
     pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_empty() && self.pipeline.is_idle()
+        self.open.is_empty() && self.next_check.is_none()
     }
 
     pub(crate) fn counters(&self) -> TransactionCounters {
@@ -294,62 +302,80 @@ impl Transactions {
 
     /// The transaction that holds the write lock.
     pub(crate) fn lock_holder(&self) -> Option<TransactionId> {
-        self.lock.map(|lock| lock.id)
+        self.locks.holder(Key::Shard)
     }
 
     /// Whether a transaction holds the write lock.
     pub(crate) fn is_locked(&self) -> bool {
-        self.lock.is_some()
+        self.lock_holder().is_some()
     }
 
-    /// Whether a transaction is open that would not survive a change of the owner.
+    /// Whether the writer has the commit of `id`, and has not appended it yet.
+    pub(crate) fn is_committing(&self, id: TransactionId) -> bool {
+        self.committing.contains_key(&id)
+    }
+
+    /// Whether a transaction holds the write lock, or is committing.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.is_locked() || !self.committing.is_empty()
+    }
+
+    /// Whether a transaction is open or about to be that would not survive a change of the owner.
     pub(crate) fn needs_owner(&self) -> bool {
+        self.has_open() || self.locks.waiters().any(|waiter| waiter.request.op.begins().is_some())
+    }
+
+    /// Whether such a transaction has begun.
+    pub(crate) fn has_open(&self) -> bool {
         !self.committing.is_empty() || self.open.keys().any(|id| id.term().is_some())
     }
 
-    /// When the locked transaction began.
+    /// When the holder of the lock began.
     pub(crate) fn locked_since(&self) -> Option<Time> {
-        Some(self.open.get(&self.lock?.id)?.begun)
+        Some(self.open.get(&self.lock_holder()?)?.begun)
     }
 
-    /// The transaction that is open in the engine's writer.
-    pub(super) fn in_writer(&self) -> Option<TransactionId> {
-        self.lock.filter(|lock| lock.hold == Hold::Writer).map(|lock| lock.id)
+    /// When a request has last timed out in the lock table.
+    pub(crate) fn last_timeout(&self) -> Option<Time> {
+        self.last_timeout
+    }
+
+    /// Whether the holder of the lock or of an end can go on to its commit without the writer.
+    pub(crate) fn has_running_writer(&self) -> bool {
+        let is_running = |open: &Open| matches!(open.phase(), None | Some(Phase::Executing));
+        self.locks.writers().any(|id| self.open.get(&id).is_some_and(is_running))
     }
 
     /// Whether the engine's writer has a transaction open for the table.
     pub(crate) fn uses_writer(&self) -> bool {
-        self.in_writer().is_some()
+        self.in_writer.is_some()
     }
 
-    /// The request that the engine's writer is running for the locked transaction.
+    /// The request that the engine's writer is running for that transaction.
     pub(crate) fn locked_request(&self) -> Option<RequestId> {
-        Some(self.open.get(&self.in_writer()?)?.running.as_ref()?.request.id)
+        Some(self.open.get(&self.in_writer?)?.running.as_ref()?.request.id)
     }
 
     /// Like [`Self::locked_request`], to extend its deadline.
     pub(crate) fn locked_request_mut(&mut self) -> Option<&mut ShardRequest> {
-        let id = self.in_writer()?;
-        Some(&mut self.open.get_mut(&id)?.running.as_mut()?.request)
+        Some(&mut self.open.get_mut(&self.in_writer?)?.running.as_mut()?.request)
     }
 
     pub(super) fn holds_lock(&self, id: TransactionId) -> bool {
         self.lock_holder() == Some(id)
     }
 
-    /// How `id` holds the write lock, if it does.
-    pub(super) fn hold(&self, id: TransactionId) -> Option<Hold> {
-        self.lock.filter(|lock| lock.id == id).map(|lock| lock.hold)
+    pub(super) fn private(&self, id: TransactionId) -> Option<&Private> {
+        self.open.get(&id)?.private()
     }
 
-    /// Whether `id` holds the write lock until it ends, and runs in a workspace.
-    pub(super) fn holds_lock_in_workspace(&self, id: TransactionId) -> bool {
-        matches!(self.hold(id), Some(Hold::Workspace(_)))
+    pub(super) fn private_mut(&mut self, id: TransactionId) -> Option<&mut Private> {
+        self.open.get_mut(&id)?.private_mut()
     }
 
     /// The error for `op` in a transaction that is not open.
     pub(crate) fn ended_error(&self, raft: &Raft, id: TransactionId, op: &Op) -> RequestError {
-        if self.committing.contains_key(&id) {
+        if self.is_committing(id) {
             return RequestError::OutcomeUnknown;
         }
         self.history.error(raft, id, matches!(op, Op::Commit(_, _, None, _)))
@@ -369,6 +395,7 @@ impl Transactions {
         self.end_if_lost(cx, id);
         self.claim_key(cx, id);
         let Some(open) = self.open.get_mut(&id) else { return Some(request) };
+        open.note_request(&request);
         if open.waiting.len() < cx.limits.queued_steps_max {
             if !request.transaction.statements().is_empty() {
                 summarize(&mut open.last_sql, &request.op, &request.transaction);
@@ -382,8 +409,20 @@ impl Transactions {
     }
 
     /// Handles an [`Op::KeepAlive`]: notes that the transaction's client is still running.
-    pub(crate) fn keep_alive(&mut self, now: Time, id: TransactionId) {
-        self.open.entry(id).and_modify(|open| open.kept_alive = now);
+    pub(crate) fn keep_alive(&mut self, now: Time, id: TransactionId, request: &ShardRequest) {
+        if let Some(open) = self.open.get_mut(&id) {
+            open.kept_alive = now;
+            open.note_request(request);
+        }
+    }
+
+    /// Handles an [`Op::Disconnected`].
+    pub(crate) fn on_disconnected(&mut self, now: Time, connection: Option<ClientConnection>) {
+        let is_affected = |open: &&mut Open| connection.is_some() && open.connection == connection;
+        self.open
+            .values_mut()
+            .filter(is_affected)
+            .for_each(|it| _ = it.disconnected.get_or_insert(now));
     }
 
     /// Rolls back a transaction at its client's `request`, if it is open, and answers that.
@@ -395,25 +434,21 @@ impl Transactions {
     ) {
         self.claim_key(cx, id);
         self.learn_outcome(cx, id, false);
-        let is_deferred = self.open.contains_key(&id)
-            && self.pipeline.defer_rollback(id, request.id, request.deadline);
         self.end(cx, id, End::RolledBack);
-        if !is_deferred {
-            self.respond(request.id, Reply::EMPTY);
-        }
+        self.respond(request.id, Reply::EMPTY);
     }
 
     /// Rolls back the transaction that holds the write lock, if any.
     pub(crate) fn abort_locked(&mut self, cx: &TransactionContext, loss: Loss) {
-        if let Some(lock) = self.lock {
-            self.end(cx, lock.id, End::Lost(loss));
+        if let Some(id) = self.lock_holder() {
+            self.end(cx, id, End::Lost(loss));
         }
     }
 
-    /// Ends the transaction that holds the write lock, if any, because the engine has lost it.
+    /// Ends the transaction in the writer, if any, because the engine has lost it.
     pub(crate) fn forget_locked(&mut self, cx: &TransactionContext, loss: Loss) {
-        if let Some(lock) = self.lock.take() {
-            self.end(cx, lock.id, End::Lost(loss));
+        if let Some(id) = self.in_writer.take() {
+            self.end(cx, id, End::Lost(loss));
         }
     }
 
@@ -431,16 +466,17 @@ impl Transactions {
     pub(super) fn end(&mut self, cx: &TransactionContext, id: TransactionId, end: End) {
         let running = self.take_running(id);
         let Some(mut open) = self.open.remove(&id) else { return };
-        if self.lock.take_if(|lock| lock.id == id).is_some_and(|it| it.hold == Hold::Writer) {
+        if self.in_writer.take_if(|it| *it == id).is_some() {
             self.actions.push_back(Action::Rollback);
         }
-        match &mut open.state {
-            State::ReadOnly(key, _) => self.close_snapshot(Some(*key)),
-            State::Private(private) => self.close_snapshot(private.workspace.take()),
-            State::Locked => {}
+        match &mut open.place {
+            Place::Snapshot(key, _) => self.close_snapshot(Some(*key)),
+            Place::Workspace(private) => self.close_snapshot(private.workspace.take()),
+            Place::Writer => {}
         }
         let is_failover = matches!(end, End::Lost(Loss::Failover(_)));
         self.retire(cx.limits, id, &open, end);
+        let running = running.map(|running| running.request);
         self.dismiss(cx, id, running.into_iter().chain(open.waiting), is_failover);
     }
 
@@ -453,13 +489,7 @@ impl Transactions {
         end: End,
     ) {
         self.journal_bytes -= open.private().map_or(0, |private| private.journal.bytes());
-        self.ends.release(id);
-        self.pipeline.forget(id);
-        let changed = match end {
-            End::Appended(at) if open.has_written() => Some(at.index),
-            _ => None,
-        };
-        self.claims.release(id, changed, limits.claims_remembered_max);
+        self.locks.release(id);
         // Closed snapshots are frequent, and no client asks about them.
         if id.term().is_some() || matches!(end, End::Lost(_)) {
             self.history.record(id, end, limits.ended_transactions_max);
@@ -476,8 +506,6 @@ impl Transactions {
     ) {
         for request in requests {
             let is_repeatable = match &request.op {
-                // The client has seen nothing of this transaction.
-                Op::Begin(..) => id.term().is_some(),
                 Op::Resume(_) => id.term().is_some() && is_failover,
                 // Its session may have a cached response.
                 Op::Commit(..) => true,
@@ -488,7 +516,7 @@ impl Transactions {
             } else if is_repeatable && self.awaits_query(request.id) {
                 self.retries.insert(request.id, request);
             } else if is_repeatable {
-                self.actions.push_back(Action::Requeue(request));
+                self.actions.push_back(Action::Retry(request));
             } else {
                 self.respond(request.id, self.ended_error(cx.raft, id, &request.op));
             }
@@ -496,28 +524,39 @@ impl Transactions {
     }
 
     /// Takes the request that a transaction is running out of whatever it waits for.
-    pub(super) fn take_running(&mut self, id: TransactionId) -> Option<ShardRequest> {
-        let Running { request, stage, attempt } = self.open.get_mut(&id)?.running.take()?;
+    pub(super) fn take_running(&mut self, id: TransactionId) -> Option<Running> {
+        let mut running = self.open.get_mut(&id)?.running.take()?;
         self.changed.push_back(id);
-        if self.enqueued.remove(&request.id).is_some() {
-            self.actions.push_back(Action::Dequeue(request.id));
+        if self.enqueued.remove(&running.request.id).is_some() {
+            self.actions.push_back(Action::Dequeue(running.request.id));
         }
-        match stage {
-            Stage::QueuedTentatively(_) => self.tentative_waiters -= 1,
-            Stage::Claiming(_) => self.claims.stop_waiting(id),
-            _ => {}
+        if running.phase == Phase::Waiting {
+            self.locks.withdraw(|waiter| waiter.transaction() == Some(id));
         }
-        self.close_snapshot(attempt.and_then(|attempt| attempt.workspace));
-        Some(request)
+        if let Some(withheld) = running.withheld.take() {
+            self.close_snapshot(withheld.workspace);
+            // The workspace has the effects of a step that does not count.
+            if withheld.step.result.changed || !running.request.transaction.is_query() {
+                self.close_workspace(id);
+            }
+        }
+        Some(running)
     }
 
-    /// Like [`Self::take_running`], but also returns the request's earlier attempt.
-    pub(super) fn take_with_attempt(
+    /// Fails the request that a transaction is running. The transaction stays open.
+    pub(super) fn fail_request(
         &mut self,
+        cx: &TransactionContext,
         id: TransactionId,
-    ) -> Option<(ShardRequest, Option<Box<Attempt>>)> {
-        let attempt = self.open.get_mut(&id)?.running.as_mut()?.attempt.take();
-        Some((self.take_running(id)?, attempt))
+        error: RequestError,
+    ) {
+        let holds_lock = self.holds_lock(id);
+        let Some((running, open)) = self.take_running(id).zip(self.open.get_mut(&id)) else {
+            return;
+        };
+        open.idle_since = cx.now;
+        open.private_mut().into_iter().for_each(|private| private.wants_lock &= holds_lock);
+        self.respond(running.request.id, error);
     }
 
     pub(super) fn set_running(&mut self, id: TransactionId, running: Running) {
@@ -529,7 +568,7 @@ impl Transactions {
 
     /// Forgets a query that has been answered. Returns its transaction and its snapshot.
     pub(super) fn finish_query(&mut self, id: RequestId) -> Option<(TransactionId, SnapshotKey)> {
-        self.actions.extend(self.retries.remove(&id).map(Action::Requeue));
+        self.actions.extend(self.retries.remove(&id).map(Action::Retry));
         self.queries.remove(&id)
     }
 
@@ -543,34 +582,28 @@ impl Transactions {
         self.actions.push_back(action);
     }
 
-    /// Whether [`Self::drive`] has work that is due at once.
-    pub(crate) fn has_work(&self) -> bool {
-        !self.open.is_empty() && (!self.changed.is_empty() || self.claims.has_changed())
-    }
-
     /// Ends what has expired, and starts the requests that can run. Takes constant time if no
     /// transaction has changed or reached a deadline.
     pub(crate) fn drive(&mut self, cx: &TransactionContext) {
-        self.settle_predecessors(cx);
         self.scan_if_due(cx);
-        if let Some(id) = self.lock_holder() {
-            self.expire(cx, id);
-            self.start_next_request(cx, id);
-        }
-        self.retry_claims(cx);
+        self.changed.extend(self.in_writer);
         while let Some(id) = self.changed.pop_front() {
             self.start_next_request(cx, id);
             self.schedule(cx, id);
         }
         self.evict_workspaces(cx);
-        debug_assert!(self.lock.is_none_or(|lock| self.open.contains_key(&lock.id)));
+        debug_assert!(self.in_writer.is_none_or(|id| self.holds_lock(id)));
+    }
+
+    /// Whether [`Self::drive`] has work that is due at once.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.open.is_empty() && !self.changed.is_empty()
     }
 
     fn start_next_request(&mut self, cx: &TransactionContext, id: TransactionId) {
-        // The lock holder's next request waits until the shard has taken or refused its commit.
+        // In the writer, the next request waits until the shard has taken or refused the commit.
         let is_committing = || self.actions.iter().any(|it| matches!(it, Action::Commit(_)));
-        let can_start =
-            (!self.holds_lock(id) || cx.can_call_engine && !is_committing()) && self.may_run(id);
+        let can_start = self.in_writer != Some(id) || cx.can_call_engine && !is_committing();
         let Some(open) = self.open.get_mut(&id) else { return };
         let is_ready = open.running.is_none() && can_start;
         let Some(request) = open.waiting.pop_front_if(|_| is_ready) else { return };
@@ -583,11 +616,13 @@ impl Transactions {
             return self.respond(request.id, RequestError::OutOfOrder);
         }
         open.idle_since = cx.now;
-        match (matches!(request.op, Op::Commit(..)), &open.state) {
-            (false, State::Locked) => self.step_locked(id, request),
-            (false, State::Private(_)) => self.step_private(cx, id, request),
-            (false, &State::ReadOnly(key, _)) => self.step_read_only(id, key, request),
-            (true, State::Locked) => self.actions.push_back(Action::Commit(request)),
+        match (matches!(request.op, Op::Commit(..)), &open.place) {
+            (false, Place::Writer) => self.step_in_writer(id, request),
+            (false, Place::Workspace(_)) => {
+                self.run_step(cx, id, Running::new(request, Phase::Executing))
+            }
+            (false, &Place::Snapshot(key, _)) => self.step_read_only(id, key, request),
+            (true, Place::Writer) => self.actions.push_back(Action::Commit(request)),
             (true, _) => self.commit_private(cx, id, request),
         }
     }

@@ -1,303 +1,321 @@
-//! Makes concurrent transactions wait for each other's [claims](super::claims).
+//! The rules of the [lock table](super::locks): who is admitted, how long a request waits, and when a
+//! holder loses its keys.
 //!
-//! The rows that a step reads and changes are known only once it has run. If it needs claims that are taken,
-//! or that another transaction has committed under since the snapshot, its result is withheld. Once
-//! it has the claims, the journal and the step are repeated on a new snapshot.
-//!
-//! Between two transactions that have written, a claim acts as the write lock does: its holder may idle
-//! as long, and the waiter fails with `Busy` when its time is up, instead of causing a conflict. A
-//! transaction that has not written may never do so, and neither waits nor delays others for long.
+//! A transaction is *firm* once it writes or has asked for the lock. It waits until its busy timeout, and
+//! keeps its keys while it is active. Any other may never write, so it neither waits nor delays others for
+//! long. It goes ahead without its keys instead, which can only cause a conflict.
 
-use std::hash::Hash as _;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-use super::claims::{Blocked, Purpose};
-use super::profiles::{Prediction, shape_of};
-use super::table::{Hold, Running, Stage, TransactionContext, Transactions};
-use crate::api::{ShardLimits, ShardRequest};
-use quorate_engine::{Fingerprint, PrivateStep, SnapshotKey};
-use quorate_raft::ids::Index;
+use super::history::End;
+use super::locks::{Admission, Exit, Key, Need, Waiter};
+use super::table::{Action, Open, Phase, Running, TransactionContext, Transactions};
+use crate::api::{RequestId, ShardLimits, ShardRequest};
+use quorate_engine::Fingerprint;
 use quorate_raft::marks::sometimes;
 use quorate_raft::time::Time;
-use quorate_sql::{Op, Position, RequestError, Statements, TransactionId, Value};
+use quorate_sql::{Failover, Grant, Loss, Op, RequestError, TransactionId, resized_table};
 
-/// A step is repeated at most this often. Each repetition may change other rows.
-const REPETITIONS_MAX: u8 = 3;
-/// A larger query gets no claim, because hashing it would delay the node.
-const QUERY_BYTES_MAX: usize = 16 * 1024;
-/// A transaction that holds this many claims takes none for further rows that it reads.
-const CLAIMS_MAX: usize = 8 * Fingerprint::ROWS_MAX;
+/// How often the waiters and their blockers are checked against their time limits.
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// How long a transaction keeps its keys after its client's connection has closed. A client that is alive
+/// reports on another connection meanwhile.
+const RECONNECT_TIME: Duration = Duration::from_millis(350);
 
-/// An execution of a step whose result has been withheld.
-#[derive(Debug)]
-pub(super) struct Attempt {
-    pub at: Position,
-    pub step: PrivateStep,
-    /// The claims that it needs.
-    keys: Vec<Fingerprint>,
-    /// The index that the next snapshot must include.
-    pub needed: Index,
-    /// During the repetition: the workspace of this execution, if it has no changes. The transaction
-    /// returns to it if its journal does not repeat, because it may never write.
-    pub workspace: Option<SnapshotKey>,
-    repetitions_left: u8,
-}
-
-/// Identifies a query by its text and arguments.
-fn query_key(step: &Statements) -> Fingerprint {
-    Fingerprint::build(|hasher| {
-        for statement in step.statements() {
-            statement.sql.hash(hasher);
-            for value in statement.args.iter().chain(statement.named.iter().map(|(_, it)| it)) {
-                match value {
-                    Value::Null => 0_u8.hash(hasher),
-                    Value::Integer(integer) => integer.hash(hasher),
-                    Value::Real(real) => real.to_bits().hash(hasher),
-                    Value::Text(text) => text.hash(hasher),
-                    Value::Blob(blob) | Value::RawText(blob) => blob.hash(hasher),
-                }
-            }
-        }
-    })
+/// What the rest of the shard allows the waiters.
+pub(crate) struct Gate {
+    /// The error for writes, if the shard refuses them.
+    pub refusal: Option<RequestError>,
+    /// Whether a transaction may begin: the copy has every entry of earlier owners, and no handover or
+    /// restore waits for the open transactions.
+    pub admits_transactions: bool,
+    /// Whether writes can start, and all earlier ones have an entry or are [listed](super::commits).
+    pub is_ordered: bool,
+    /// Whether a long batch is running, which counts as holding the lock.
+    pub is_working: bool,
 }
 
 impl Transactions {
-    /// Answers a step that has run in the workspace, unless it has to wait and run again.
-    pub(super) fn accept_or_wait(
+    /// Takes a request for the writer that belongs to no transaction. Returns it if it need not wait.
+    pub(crate) fn offer_write(
         &mut self,
         cx: &TransactionContext,
-        id: TransactionId,
-        (request, earlier): (ShardRequest, Option<Box<Attempt>>),
-        (at, step): (Position, PrivateStep),
+        request: ShardRequest,
+    ) -> Option<ShardRequest> {
+        let is_free = self.locks.writers().next().is_none() && self.locks.waiters().len() == 0;
+        if is_free && cx.now >= cx.grace_end {
+            return Some(request);
+        }
+        let statements = request.transaction.statements().iter();
+        let ends = statements.filter_map(|it| resized_table(&it.sql)).map(Fingerprint::end_of);
+        let mut needs = Vec::from_iter(ends.map(|end| Need::Pass(Key::End(end))));
+        needs.dedup();
+        sometimes!(!self.locks.are_free(None, &needs), WriterAwaitsTableEnd);
+        needs.push(Need::Pass(Key::Shard));
+        self.enqueue(cx, request, needs);
+        None
+    }
+
+    /// Adds a request to the queue of the lock table, unless that is full.
+    pub(super) fn enqueue(
+        &mut self,
+        cx: &TransactionContext,
+        request: ShardRequest,
+        needs: Vec<Need>,
     ) {
-        if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.needed > earlier.at.index)
-        {
-            let (shape, has_helped) =
-                (shape_of(&request.transaction), earlier.step.digest != step.digest);
-            self.profiles.record_wait(shape, has_helped, cx.limits.profiles_max);
+        // Those of open transactions are bounded by their number.
+        if request.op.transaction().is_none() && self.locks.waiters().len() >= cx.limits.queue_max {
+            return self.respond(request.id, RequestError::Busy);
         }
-        let repetitions_left = earlier.map_or(REPETITIONS_MAX, |it| it.repetitions_left);
-        let keys = self.keys_of(id, &request.transaction, &step);
-        if keys.is_empty() || repetitions_left == 0 {
-            return self.accept(cx, id, request, (at, step));
-        }
-        let acquired = self.acquire(cx, id, &keys, Purpose::Observe);
-        if self.hold(id) == Some(Hold::Yielding) {
-            // Its workspace has every change so far, including those of the pending commits.
-            let has_claims = acquired.is_ok() || self.claims.awaits_only_commits(id);
-            self.claims.stop_waiting(id);
-            if has_claims {
-                self.ends.hold(id, &step.touched.taken_ends);
-                return self.accept(cx, id, request, (at, step));
-            }
-            // The holder of those claims may need the lock to commit.
-            self.lock = None;
-            return self.restart(id, request);
-        }
-        if acquired.is_ok_and(|changed| changed <= at.index)
-            && self.try_to_hold_ends(cx, id, (&step.touched.taken_ends, at))
-        {
-            return self.accept(cx, id, request, (at, step));
-        }
-        let is_writer = self.private_mut(id).is_some_and(|private| private.is_writer());
-        let until = self.wait_limit(cx, id, &request, is_writer || step.result.changed);
-        if step.result.changed {
-            self.close_workspace(id);
-        }
-        let attempt =
-            Attempt { at, step, keys, needed: Index::ZERO, workspace: None, repetitions_left };
-        let (stage, attempt) = (Stage::Claiming(until), Some(Box::new(attempt)));
-        self.set_running(id, Running { request, stage, attempt });
-        self.counters.waits += u64::from(acquired.is_err());
-        self.on_claims(cx, id, acquired);
+        self.next_check.get_or_insert(cx.now + CHECK_INTERVAL);
+        self.locks.enqueue(cx.now, request, needs);
     }
 
-    /// The number of transactions that wait for claims.
-    pub(crate) fn claim_waiters(&self) -> usize {
-        self.claims.waiters()
-    }
-
-    /// The claims that protect the result of a step.
-    fn keys_of(&self, id: TransactionId, step: &Statements, ran: &PrivateStep) -> Vec<Fingerprint> {
-        let Some(private) = self.open.get(&id).and_then(|open| open.private()) else {
-            return Vec::new();
-        };
-        let mut results = ran.result.outcome.result.iter().flatten();
-        let observes = results.any(|rows| !rows.columns.is_empty() && rows.description.is_none());
-        let may_write = ran.result.changed || private.prediction != Prediction::Reader;
-        let may_wait = private.is_concurrent
-            && !private.is_incomplete
-            && self.hold(id).is_none_or(|hold| hold == Hold::Yielding);
-        if !may_wait {
-            return Vec::new();
-        }
-        let mut keys = [&ran.touched.taken_ends[..], &ran.touched.inserted].concat();
-        if observes && may_write && !self.profiles.waits_in_vain(step) {
-            let is_small_query = step.is_query() && step.bytes() <= QUERY_BYTES_MAX;
-            keys.extend(private.rows.iter().chain(&ran.touched.rows));
-            keys.extend(is_small_query.then(|| query_key(step)));
-            // Claims are exclusive, so transactions that mostly read would wait for each other whenever
-            // their queries overlap. Test: `transactions_that_mostly_read_claim_no_rows`.
-            if (ran.result.changed || self.often_writes(id)) && self.claims.count(id) < CLAIMS_MAX {
-                keys.extend(&ran.touched.read);
-            }
-        }
-        keys
-    }
-
-    /// Whether transactions like `id` often write, judging by its first statement.
-    fn often_writes(&self, id: TransactionId) -> bool {
-        let Some(private) = self.open.get(&id).and_then(|open| open.private()) else {
-            return false;
-        };
-        private.first.is_some_and(|first| self.profiles.often_writes(first, private.has_rows))
-    }
-
-    /// When a request that begins to wait for claims now goes ahead without them.
-    pub(super) fn wait_limit(
-        &self,
-        cx: &TransactionContext,
-        id: TransactionId,
-        request: &ShardRequest,
-        is_writer: bool,
-    ) -> Time {
-        // The other half of the remaining time is left for running the request.
-        let half = request.deadline.since(cx.now) / 2;
-        let patience = match is_writer {
-            true => half,
-            false if self.often_writes(id) => cx.limits.writer_patience(),
-            false => cx.limits.reader_patience(),
-        };
-        cx.now + half.min(patience)
-    }
-
-    /// When the claims of `holder` lapse unless it sends a request. `None` while it runs one.
-    pub(super) fn claims_lapse_at(
-        &self,
-        limits: &ShardLimits,
-        holder: TransactionId,
-    ) -> Option<Time> {
-        let open = self.open.get(&holder).filter(|open| open.is_idle())?;
-        Some(match open.has_written() {
-            true => open.idle_since + Self::writer_idle_max(limits, open),
-            false => open.idle_since + limits.reader_patience(),
-        })
-    }
-
-    /// When the request with which `id` waits for claims fails, if it waits as for the lock.
-    pub(super) fn busy_at(&self, id: TransactionId) -> Option<Time> {
-        let waiter = self.open.get(&id)?;
-        // Any other obstacle is a commit.
-        let holder = self.claims.awaited_by(id).and_then(|holder| self.open.get(&holder));
-        if !waiter.has_written() || holder.is_some_and(|holder| !holder.has_written()) {
-            return None;
-        }
-        let ShardRequest { transaction, arrived, deadline, .. } = &waiter.running.as_ref()?.request;
-        let time_max = deadline.since(*arrived);
-        Some(*arrived + transaction.busy_timeout.map_or(time_max, |busy| busy.min(time_max)))
-    }
-
-    pub(super) fn acquire(
+    /// Makes the request of an open transaction wait until it has `needs`.
+    pub(super) fn wait(
         &mut self,
         cx: &TransactionContext,
         id: TransactionId,
-        keys: &[Fingerprint],
-        purpose: Purpose,
-    ) -> Result<Index, Blocked> {
-        let mut claims = std::mem::take(&mut self.claims);
-        let is_active =
-            |holder| self.claims_lapse_at(cx.limits, holder).is_none_or(|at| cx.now < at);
-        let acquired = claims.acquire(id, keys, purpose, is_active);
-        self.claims = claims;
-        acquired
-    }
-
-    /// Lets the waiting transactions try again, oldest first, if claims have been released.
-    pub(super) fn retry_claims(&mut self, cx: &TransactionContext) {
-        for id in self.claims.take_waiters_to_retry() {
-            self.retry_claim(cx, id);
-        }
-    }
-
-    /// Continues a transaction that waits for claims, if it can have them or has waited long enough.
-    pub(super) fn retry_claim(&mut self, cx: &TransactionContext, id: TransactionId) {
-        let Some(open) = self.open.get(&id) else { return };
-        let (Some(Running { stage: Stage::Claiming(_), attempt, .. }), Some(private)) =
-            (&open.running, open.private())
-        else {
-            return;
-        };
-        let (keys, purpose) = match attempt {
-            Some(attempt) => (attempt.keys.clone(), Purpose::Observe),
-            None => (private.written(), Purpose::Commit),
-        };
-        let acquired = self.acquire(cx, id, &keys, purpose);
-        self.on_claims(cx, id, acquired);
-    }
-
-    /// Acts on an attempt to acquire the claims of the running request.
-    pub(super) fn on_claims(
-        &mut self,
-        cx: &TransactionContext,
-        id: TransactionId,
-        acquired: Result<Index, Blocked>,
+        running: Running,
+        needs: Vec<Need>,
     ) {
-        let Some(open) = self.open.get(&id) else { return };
-        let Some(Stage::Claiming(until)) = open.stage() else { return };
-        // A step that needs the end of a table goes through the writer's queue, and so follows
-        // those commits anyway. If it gets there now, it can take over their workspace.
-        let attempt = open.running.as_ref().and_then(|running| running.attempt.as_ref());
-        let follows_commits = self.can_hand_on(cx.limits)
-            && self.claims.awaits_only_commits(id)
-            && attempt.is_some_and(|it| !self.ends.are_held_by(id, &it.step.touched.taken_ends));
-        let acquired = match acquired {
-            Err(Blocked::Waiting) if follows_commits => Ok(Index::ZERO),
-            other => other,
+        if needs.contains(&Need::Take(Key::Shard)) {
+            // The lock covers them, and a waiter without keys is in no deadlock.
+            self.locks.release(id);
+        } else if self.private(id).is_some_and(|private| private.is_concurrent) {
+            let mut holders =
+                needs.iter().filter_map(|it| self.locks.holder_against(*it, Some(id)));
+            self.counters.waits += u64::from(holders.any(|holder| self.open.contains_key(&holder)));
+        }
+        self.enqueue(cx, running.request.clone(), needs);
+        self.set_running(id, Running { phase: Phase::Waiting, ..running });
+    }
+
+    /// The number of requests in the queue of the lock table.
+    pub(crate) fn waiters(&self) -> usize {
+        self.locks.waiters().len()
+    }
+
+    /// Whether [`Self::admit`] may have work.
+    pub(crate) fn needs_gate(&self, now: Time) -> bool {
+        self.locks.is_unsettled() || self.next_check.is_some_and(|at| now >= at)
+    }
+
+    /// Fails the request with this `id` if it waits and belongs to no open transaction.
+    pub(crate) fn cancel(&mut self, id: RequestId) {
+        let is_cancelled = |it: &Waiter| it.request.id == id && it.transaction().is_none();
+        if self.locks.withdraw(is_cancelled).is_some() {
+            self.respond(id, RequestError::TimedOut);
+        }
+    }
+
+    /// Applies the time limits if they are due, and continues the first request that can have its keys.
+    /// The `gate` is then outdated. Returns whether there was one.
+    pub(crate) fn admit(&mut self, cx: &TransactionContext, gate: &Gate) -> bool {
+        if self.next_check.is_some_and(|at| cx.now >= at) {
+            self.check_waiters(cx, gate);
+            self.next_check = (self.waiters() > 0).then_some(cx.now + CHECK_INTERVAL);
+        }
+        let is_refused = |waiter: &Waiter| {
+            let is_lazy = waiter.needs.is_empty() && gate.admits_transactions;
+            waiter.writes() || waiter.transaction().is_none() && !is_lazy
         };
-        match acquired {
-            Ok(_) => {}
-            // Claims are advisory, so one of the transactions can simply go ahead. If they really
-            // depend on each other, exactly one of them then has a conflict.
-            Err(Blocked::Deadlock) => {
+        if let Some(error) = &gate.refusal
+            && let Some(waiter) = self.locks.withdraw(is_refused)
+        {
+            self.give_up(cx, &waiter, error.clone());
+            return true;
+        }
+        let admission = |waiter: &Waiter| {
+            let is_ordered = gate.is_ordered || !waiter.needs.iter().any(|need| need.needs_order());
+            match waiter.request.op {
+                Op::Begin(..) if !gate.admits_transactions => Admission::Aside,
+                _ if waiter.writes() && cx.now < cx.grace_end || !is_ordered => Admission::InTurn,
+                _ => Admission::Now,
+            }
+        };
+        let Some((waiter, exit)) = self.locks.next_exit(cx.now, admission) else { return false };
+        match (exit, waiter.transaction()) {
+            (Exit::Granted, Some(id)) => {
+                self.take_keys(cx, id, &waiter.needs);
+                self.resume_request(cx, id, false);
+            }
+            (Exit::Granted, None) if waiter.request.op.begins().is_some() => self.begin(cx, waiter),
+            (Exit::Granted, None) => self.actions.push_back(Action::Write(waiter.request)),
+            // If the transactions really depend on each other, exactly one of them then has a conflict.
+            (Exit::Deadlock, id) => {
                 sometimes!(ClaimDeadlock);
                 self.counters.deadlocks += 1;
+                id.into_iter().for_each(|id| self.resume_request(cx, id, true));
             }
-            Err(Blocked::Waiting) => match self.busy_at(id) {
-                at if cx.now < at.unwrap_or(until) => return self.changed.push_back(id),
-                Some(_) => return self.refuse_waiter(cx, id),
-                None => {}
-            },
         }
-        let Some((request, attempt)) = self.take_with_attempt(id) else { return };
-        let Some(mut attempt) = attempt else {
-            debug_assert!(matches!(request.op, Op::Commit(..)));
-            return self.submit_commit(cx, id, request);
+        true
+    }
+
+    /// Gives free keys to an open transaction.
+    pub(super) fn take_keys(&mut self, cx: &TransactionContext, id: TransactionId, needs: &[Need]) {
+        self.locks.grant(cx.now, id, needs);
+        let Some(open) = self.open.get_mut(&id) else { unreachable!("{id} is open") };
+        if needs.iter().any(|need| need.needs_order()) {
+            self.count += 1;
+            open.grant = Some(Grant { term: cx.raft.term(), number: self.count });
+            open.private_mut().into_iter().for_each(|it| it.needed = self.commits.horizon());
+        }
+        if needs.contains(&Need::Take(Key::Shard)) {
+            let is_early = self.commits.has_any_after(cx.copy.submitted_index());
+            sometimes!(is_early, LockHandedOn);
+            self.counters.lock_handovers += u64::from(is_early);
+            self.actions.push_back(Action::LockTaken);
+        }
+    }
+
+    /// Takes all keys from a transaction that continues without them.
+    pub(super) fn drop_keys(&mut self, id: TransactionId) {
+        self.locks.release(id);
+        if let Some(open) = self.open.get_mut(&id) {
+            open.grant = None;
+            open.private_mut().into_iter().for_each(|it| it.needs_writer |= it.has_read);
+        }
+    }
+
+    /// Continues the request that has left the queue, with its keys or [without](Running::goes_ahead).
+    fn resume_request(&mut self, cx: &TransactionContext, id: TransactionId, goes_ahead: bool) {
+        let Some(mut running) = self.open.get_mut(&id).and_then(|open| open.running.take()) else {
+            unreachable!("a waiter is the running request of its transaction");
         };
-        sometimes!(acquired.is_ok(), StepRepeatedUnderClaims);
-        attempt.needed = acquired.unwrap_or(Index::ZERO);
-        attempt.repetitions_left = if acquired.is_ok() { attempt.repetitions_left - 1 } else { 0 };
-        if acquired.is_err() || self.ends.are_held_by(id, &attempt.step.touched.taken_ends) {
-            return self.repeat_step(cx, id, request, attempt);
+        running.goes_ahead |= goes_ahead;
+        self.changed.push_back(id);
+        match running.request.op {
+            Op::Commit(..) if goes_ahead => {
+                self.wait(cx, id, running, vec![Need::Pass(Key::Shard)])
+            }
+            Op::Commit(..) => self.submit_commit(cx, id, running.request),
+            _ if running.withheld.is_some() => self.settle(cx, id, running),
+            _ => self.run_step(cx, id, running),
         }
-        sometimes!(StepQueuedForTableEnd);
-        self.queue_for_lock(id, Running { request, stage: Stage::Queued, attempt: Some(attempt) });
     }
 
-    /// Fails the request with which `id` waits for claims. The transaction stays open.
-    fn refuse_waiter(&mut self, cx: &TransactionContext, id: TransactionId) {
-        let Some(request) = self.take_running(id) else { return };
-        self.open.entry(id).and_modify(|open| open.idle_since = cx.now);
-        self.respond(request.id, RequestError::Busy);
+    /// Ends a wait without the keys. A request that needs them fails with `error`, and its transaction stays
+    /// open.
+    fn give_up(&mut self, cx: &TransactionContext, waiter: &Waiter, error: RequestError) {
+        match waiter.transaction() {
+            Some(id) if self.open.get(&id).is_some_and(|open| !open.is_firm()) => {
+                sometimes!(TentativeWaitEnded);
+                if self.holds_lock(id) {
+                    self.drop_keys(id);
+                }
+                self.resume_request(cx, id, true);
+            }
+            Some(id) => self.fail_request(cx, id, error),
+            None => self.respond(waiter.request.id, error),
+        }
     }
 
-    /// Runs a step whose result was withheld again, on a new snapshot.
-    fn repeat_step(
-        &mut self,
+    /// Takes their keys from the holders that have kept a request waiting for too long, and ends the waits
+    /// that have reached their limit.
+    fn check_waiters(&mut self, cx: &TransactionContext, gate: &Gate) {
+        // A slow disk is no reason to go ahead, but a long batch is.
+        for blocker in BTreeSet::from_iter(self.locks.waiters().filter_map(|it| it.blocker)) {
+            if !gate.is_working && self.awaits_commit(cx, blocker) {
+                self.locks.restart_clocks(cx.now, blocker);
+            }
+        }
+        let open = |waiter: &Waiter| self.open.get(&waiter.transaction()?);
+        let (mut lapsed, mut late) = (Vec::new(), Vec::new());
+        for waiter in self.locks.waiters() {
+            let tentative = open(waiter).filter(|open| !open.is_firm());
+            let lapse = waiter.blocker.and_then(|it| self.lapse(cx, it, tentative.is_none()));
+            let ShardRequest { id, arrived, deadline, transaction, .. } = &waiter.request;
+            // The grace period is part of the failover, and no time spent on a lock.
+            let began = (*arrived).max(cx.grace_end).min(*deadline);
+            let is_busy = gate.is_working
+                || waiter.blocker.is_some_and(|it| self.open.contains_key(&it))
+                || waiter.writes() && self.locks.writers().next().is_some();
+            let limit = match (tentative, transaction.busy_timeout) {
+                // The other half of its time is left for running the request.
+                (Some(open), _) => (waiter.since.max(began) + open.patience(cx.limits))
+                    .min(*arrived + deadline.since(*arrived) / 2),
+                (None, Some(timeout)) if is_busy => (began + timeout).min(*deadline),
+                (None, _) => *deadline,
+            };
+            match lapse.filter(|(at, _)| cx.now >= *at) {
+                Some((_, loss)) => lapsed.extend(waiter.blocker.zip(Some(loss))),
+                None if cx.now >= limit => late.push((*id, is_busy)),
+                None => {}
+            }
+        }
+        for (holder, loss) in lapsed {
+            let is_firm = self.open.get(&holder).is_some_and(Open::is_firm);
+            if is_firm && self.holds_lock(holder) {
+                sometimes!(matches!(loss, Loss::Failover(_)), HolderDisconnected);
+                self.end(cx, holder, End::Lost(loss));
+            } else {
+                sometimes!(self.holds_lock(holder), TentativeLockReleased);
+                self.drop_keys(holder);
+            }
+        }
+        for (id, is_busy) in late {
+            let Some(waiter) = self.locks.withdraw(|it| it.request.id == id) else { continue };
+            self.last_timeout = Some(cx.now);
+            // A client waits for a live transaction, but fails over after other timeouts.
+            let error = if is_busy { RequestError::Busy } else { RequestError::TimedOut };
+            self.give_up(cx, &waiter, error);
+        }
+    }
+
+    /// Whether `id` only waits for its own commit or an earlier one to become durable.
+    fn awaits_commit(&self, cx: &TransactionContext, id: TransactionId) -> bool {
+        let blocker = self.locks.waiter_of(id).and_then(|waiter| waiter.blocker);
+        self.is_committing(blocker.unwrap_or(id))
+            || self.private(id).is_some_and(|private| private.needed > cx.copy.submitted_index())
+    }
+
+    /// The idle rule: when `holder` loses the keys for which a request waits, and why. `is_needed` says
+    /// that the request cannot do without them.
+    fn lapse(
+        &self,
         cx: &TransactionContext,
-        id: TransactionId,
-        request: ShardRequest,
-        mut attempt: Box<Attempt>,
-    ) {
-        attempt.workspace = self.private_mut(id).and_then(|private| private.workspace.take());
-        self.run_in_workspace(cx, id, request, Some(attempt));
+        holder: TransactionId,
+        is_needed: bool,
+    ) -> Option<(Time, Loss)> {
+        let open = self.open.get(&holder)?;
+        if let Some(closed) = open.disconnected {
+            return Some((closed + RECONNECT_TIME, Failover::ServerDisconnected.into()));
+        }
+        let (since, limit) = match open.is_firm() {
+            true if is_needed && open.is_idle() => (open.idle_since, open.idle_max(cx.limits)),
+            true => return None,
+            false => (self.locks.held_since(holder)?, open.patience(cx.limits)),
+        };
+        Some((since + limit, idle_loss(limit)))
+    }
+}
+
+/// The loss of a transaction that has been idle for `limit`.
+pub(super) fn idle_loss(limit: Duration) -> Loss {
+    Loss::Aborted(format!("it reached the idle limit of {} ms", limit.as_millis()))
+}
+
+impl Open {
+    /// How long a firm transaction may idle while another writer needs its keys.
+    ///
+    /// On a file, a process keeps its lock until it dies, and the waiters' own timeouts run. Here the short
+    /// limit stands in for noticing that death, so it starts again with each sign of life.
+    fn idle_max(&self, limits: &ShardLimits) -> Duration {
+        let silent_max = limits.interactive_idle_timeout;
+        (self.kept_alive.since(self.idle_since) + silent_max)
+            .min(limits.live_idle_timeout)
+            .max(silent_max)
+    }
+
+    /// How long any other transaction waits for one holder, or keeps others waiting.
+    fn patience(&self, limits: &ShardLimits) -> Duration {
+        match self.private().is_some_and(|private| private.expects_write) {
+            // If a server in between fails, a failover client takes up to 3 s to go around it.
+            true if self.connection.is_some() => limits.interactive_idle_timeout * 7 / 10,
+            true => limits.writer_patience(),
+            false => limits.reader_patience(),
+        }
     }
 }

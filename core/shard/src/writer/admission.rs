@@ -184,7 +184,7 @@ impl Writer {
         let finishes = batch
             .writes
             .iter()
-            .any(|write| matches!(write.op, Op::Commit(..)) && !write.is_concurrent_commit());
+            .any(|write| matches!(write.op, Op::Commit(..)) && !write.commits_journal());
         if !lacking.is_empty() && batch.writes.len() > 1 {
             self.admission.singles = batch.writes.len();
             cx.copy.rollback_if(bytes > 0);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::interactive::is_held_back;
 use super::{ExecutedBatch, ExecutingBatch, UPKEEP_REQUEST, Writer, WriterAction, WriterContext};
 use crate::api::{EngineCallKind, ShardRequest, WriteOutcome};
 use crate::batch::{ExecutedWrite, WriteBatch};
@@ -13,7 +12,6 @@ use crate::copy::PendingEngineCall;
 use crate::entry::{self, Author, Labels};
 use crate::environment::{not_owner, write_quorum_error};
 use crate::session::DedupResult;
-use crate::transactions::EndGate;
 use crate::types::SessionRecords;
 use quorate_engine::{ExecuteResult, SqlLimits};
 use quorate_raft::ProposeError;
@@ -33,7 +31,7 @@ const NEXT_ENTRY_WAIT: Duration = Duration::from_millis(20);
 impl Writer {
     /// Executes queued writes, provided that the engine has been given every entry in the log,
     /// including one from this term. If no batch is at the head of the queue, returns the log time
-    /// at which an interactive transaction may take the lock instead.
+    /// at which an interactive transaction may have the writer instead.
     pub(crate) fn start_batch(&mut self, cx: &mut WriterContext) -> Option<u64> {
         self.keep_up_feed(cx);
         if !self.prepare_start(cx) {
@@ -44,6 +42,7 @@ impl Writer {
         if writes.is_empty() {
             return Some(time);
         }
+        self.begin_attempt(cx);
         self.on_lock_taken(cx);
         self.served = cx.env.now;
         let batch = self.schema_gate.filter_batch(&writes, cx.env.policy.ddl_refusal.as_deref());
@@ -68,9 +67,21 @@ impl Writer {
 
     /// Records that a batch or an interactive transaction has taken the write lock.
     pub(crate) fn on_lock_taken(&mut self, cx: &mut WriterContext) {
-        self.begin_attempt(cx);
         // However long the lock is held, it costs a session at most a tenth of its time to live.
         self.clock.lock_taken(cx.env.now, cx.env.limits.session_time_to_live / 10);
+    }
+
+    /// The error for all writes that have not started, if none can.
+    pub(super) fn refusal(&self, cx: &WriterContext) -> Option<RequestError> {
+        if cx.env.sealed || !cx.raft.is_leader() {
+            return Some(not_owner(cx.raft));
+        }
+        // A new leader may not have heard from all reachable voters yet.
+        let knows_voters = self.may_start_writes(cx) && !cx.env.is_new_leader(cx.raft);
+        let no_quorum =
+            || knows_voters.then(|| write_quorum_error(cx.raft, &cx.env.policy, cx.env.now))?;
+        let unusable = || cx.handover.unusable_error(cx.raft, cx.env, cx.copy);
+        cx.copy.dispute_error().or_else(unusable).or_else(no_quorum)
     }
 
     /// Fails the queued writes that cannot be run. Returns true if the others may start now.
@@ -83,12 +94,14 @@ impl Writer {
             self.fail_queued(&error);
             return false;
         }
-        let has_passing = self.queue.front().is_some_and(|it| cx.transactions.passes_lock(it));
-        if !self.is_engine_free(cx.transactions) || cx.transactions.is_locked() && !has_passing {
+        if !self.is_engine_free(cx.transactions) {
             return false;
         }
-        self.clock.lock_released(cx.env.now);
-        if self.queue.is_empty() {
+        if !cx.transactions.is_locked() {
+            self.clock.lock_released(cx.env.now);
+        }
+        // A restore waits for the holder of the lock and for commits, which need the writer to finish.
+        if self.queue.is_empty() || self.is_restore_waiting() && !cx.transactions.is_writing() {
             return false;
         }
         let idle = !self.is_running_abandoned_call(cx.copy, cx.transactions)
@@ -109,12 +122,13 @@ impl Writer {
             return false;
         }
         self.refuse_unrecordable_writes(cx);
-        if has_passing {
+        // Later writes join the queue of the lock table, and not this batch.
+        if cx.transactions.waiters() > 0 {
             return self.gathers_until(cx.transactions).is_none_or(|until| cx.env.now >= until);
         }
         // Only writes that can share a batch gain from waiting.
         let shares = |write: &ShardRequest| {
-            matches!(write.op, Op::Write | Op::IdempotentWrite(_)) || write.is_concurrent_commit()
+            matches!(write.op, Op::Write | Op::IdempotentWrite(_)) || write.commits_journal()
         };
         self.queue.front().is_some_and(|first| {
             !shares(first) || self.commit_delay.is_over(cx.env.now, self.queue.len())
@@ -130,7 +144,6 @@ impl Writer {
             && !cx.env.policy.awaits_start
             && !cx.handover.are_writes_paused(cx.env.now)
             && !cx.copy.holds_writes(cx.raft)
-            && !self.is_restore_waiting()
             && !self.defers_writes_for_space(cx)
     }
 
@@ -164,8 +177,7 @@ impl Writer {
 
     /// Takes the next batch from the queue. The batch ends before an interactive transaction, and
     /// an indivisible transaction runs alone because it may be slow. Requests that have already run
-    /// are answered from their session. A duplicate within the batch stays queued, and so does a
-    /// request that waits for the end of a table.
+    /// are answered from their session. A duplicate within the batch stays queued.
     fn take_next_writes(&mut self, cx: &mut WriterContext, time: u64) -> Vec<ShardRequest> {
         let (mut picked, mut deferred) = (Vec::new(), VecDeque::new());
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
@@ -176,14 +188,11 @@ impl Writer {
                 || write.id == UPKEEP_REQUEST
         };
         let batch_max = if self.admission.runs_singly() { 1 } else { cx.env.limits.batch_max };
-        let mut gate = EndGate::default();
         while picked.len() < batch_max
             && !picked.last().is_some_and(alone)
-            && (!cx.transactions.is_locked() || self.passing(cx.transactions) > 0)
             && let Some(write) = self.queue.pop_front_if(|write| picked.is_empty() || !alone(write))
         {
             match write.op {
-                _ if gate.holds(cx.transactions, cx.env, &write) => deferred.push_back(write),
                 Op::Write => picked.push(write),
                 Op::Lookup(_) => {
                     if self.is_new_request(cx, &write, time) {
@@ -195,7 +204,13 @@ impl Writer {
                     opens += 1;
                     picked.push(write);
                 }
-                Op::Commit(txn, ..) if !write.is_concurrent_commit() => {
+                // The outcome of the first commit is known once this batch has run.
+                Op::Commit(txn, ..)
+                    if !write.commits_journal() && cx.transactions.is_committing(txn) =>
+                {
+                    deferred.push_back(write);
+                }
+                Op::Commit(txn, ..) if !write.commits_journal() => {
                     self.commit_ended(cx, &write, txn, time);
                 }
                 Op::IdempotentWrite(_) | Op::Commit(..) => {
@@ -214,8 +229,7 @@ impl Writer {
                         deferred.push_back(write);
                     }
                 }
-                _ if is_held_back(cx.handover, &write) => deferred.push_back(write),
-                // The others take the lock for an interactive transaction.
+                // The others want the writer for an interactive transaction.
                 _ => {
                     self.queue.push_front(write);
                     break;
@@ -328,7 +342,7 @@ impl Writer {
         };
         let ExecutedBatch { writes, outcomes, answered, .. } = batch;
         for (write, outcome) in writes.iter().zip(&outcomes) {
-            cx.transactions.record_commit(cx.env, write, (outcome, at));
+            cx.transactions.record_write(cx.env, write, (outcome, at));
         }
         let mut results = results(&writes, outcomes, || self.owner_only_error(cx.raft, cx.env));
         results.retain(|result| !answered.contains(&result.id));
@@ -348,7 +362,7 @@ impl Writer {
         assert!(batch.at.index <= cx.raft.commit(), "the log commits before the copy does");
         self.served = cx.env.now;
         cx.copy.commit_own(&batch);
-        if !self.queue.is_empty() || cx.transactions.claim_waiters() > 0 {
+        if !self.queue.is_empty() || cx.transactions.waiters() > 0 {
             cx.raft.postpone_commit_announcement(cx.env.now + NEXT_ENTRY_WAIT);
         }
         let expected = (batch.results.len() + self.queue.len()).min(cx.env.limits.batch_max);

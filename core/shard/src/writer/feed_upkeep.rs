@@ -39,7 +39,6 @@ impl Writer {
     /// Queues the write if it is due.
     pub(super) fn keep_up_feed(&mut self, cx: &mut WriterContext) {
         let Some(order) = &cx.env.policy.feed else { return };
-        // A waiting write would shorten the time for which the holder of the lock may idle.
         let is_free = self.lock(cx.transactions) == WriteLock::Free;
         if self.feed.is_pending || !is_free || !cx.raft.is_established_leader() || cx.env.sealed {
             return;
@@ -62,7 +61,7 @@ impl Writer {
         match is_repeated {
             true => self.queue.push_back(write),
             // So that a client's write which follows the change of configuration is captured.
-            false => self.enqueue_first(cx.transactions, write),
+            false => self.queue.push_front(write),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The writer's part in interactive transactions: their place in the queue, and their engine calls.
+//! The writer's part in interactive transactions: when it admits them, and their engine calls.
 //! The [transaction table](crate::transactions) holds their state.
 
 use std::time::Duration;
@@ -7,25 +7,16 @@ use super::{Writer, WriterAction, WriterContext};
 use crate::api::{EngineCallKind, RequestId, ShardRequest, WriteOutcome};
 use crate::batch::{WriteBatch, WriteLock};
 use crate::copy::PendingEngineCall;
-use crate::environment::{not_owner, write_quorum_error};
-use crate::handover::Handover;
-use crate::transactions::{EndGate, Transactions};
+use crate::environment::write_quorum_error;
+use crate::transactions::{Gate, Transactions};
 use quorate_engine::{StepResult, Work};
 use quorate_raft::marks::sometimes;
 use quorate_raft::time::Time;
-use quorate_sql::{
-    Failover, Loss, Op, Origin, RequestError, StatementKind, TransactionId, TransactionKey,
-};
+use quorate_sql::{Failover, Loss, Op, Origin, RequestError, StatementKind, TransactionId};
 
 /// How long a commit waits for those of later holders of the lock, which may be idle.
 const GATHERING_MAX: Duration = Duration::from_millis(5);
 const COMMITTED_ELSEWHERE: &str = "another request may have committed the transaction";
-
-/// Whether a queued request would begin a transaction that a leadership transfer has to wait for.
-/// Other requests pass it, because the transfer waits for the open transactions that they finish.
-pub(super) fn is_held_back(handover: &Handover, request: &ShardRequest) -> bool {
-    handover.is_transfer_pending() && request.op.begins().is_some()
-}
 
 /// Why `op` cannot resume its transaction at log time `time`, if it is such a request.
 fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
@@ -48,89 +39,49 @@ fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
 }
 
 impl Writer {
-    /// Queues a `Begin` or `Resume` for the write lock.
-    pub(crate) fn queue_begin(
-        &mut self,
-        cx: &mut WriterContext,
-        key: TransactionKey,
-        request: ShardRequest,
-    ) {
-        // A retry takes the place of the earlier attempt, whose sender tries again if it still waits.
-        match self.queue.iter_mut().find(|queued| queued.op.begins() == Some(key)) {
-            Some(queued) => {
-                let earlier = std::mem::replace(queued, request);
-                self.fail(earlier.id, not_owner(cx.raft));
-            }
-            None => self.enqueue_write(cx, request),
+    /// What the writer allows the requests in the lock table. `is_working` is as in the result.
+    pub(crate) fn gate(&self, cx: &WriterContext, is_working: bool) -> Gate {
+        let is_current = cx.raft.is_leader()
+            && cx.raft.term_at(cx.copy.applied()) == Some(cx.raft.term())
+            && cx.copy.is_open();
+        let is_restoring = self.is_restore_ahead(cx.raft, cx.copy.applied());
+        let is_interrupted = cx.env.sealed
+            || cx.copy.is_disputed()
+            || cx.raft.is_transferring()
+            || cx.handover.is_transfer_pending()
+            || is_restoring;
+        let mut started = self.executing_writes().iter().chain(self.outgoing_writes());
+        let is_listed = self.queue.iter().all(|it| matches!(it.op, Op::Commit(..)))
+            && started.all(ShardRequest::commits_journal);
+        let can_write = self.may_start_writes(cx)
+            && !is_restoring
+            && write_quorum_error(cx.raft, &cx.env.policy, cx.env.now).is_none();
+        Gate {
+            refusal: self.refusal(cx),
+            admits_transactions: is_current && !is_interrupted,
+            is_ordered: is_current && is_listed && can_write,
+            is_working,
         }
     }
 
-    /// Fails the queued request that begins a transaction with `key`, if there is one.
-    pub(crate) fn abandon_begin(&mut self, key: TransactionKey) {
-        let queued = self.queue.iter().position(|queued| queued.op.begins() == Some(key));
-        if let Some(begin) = queued.and_then(|index| self.queue.remove(index)) {
-            self.fail(begin.id, Transactions::abandoned_error());
-        }
-    }
-
-    /// Returns a request of a transaction that has ended to the head of the queue.
-    pub(crate) fn retry_first(&mut self, cx: &mut WriterContext, request: ShardRequest) {
-        if cx.raft.is_leader() {
-            self.enqueue_first(cx.transactions, request);
-        } else {
-            self.fail(request.id, not_owner(cx.raft));
-        }
-    }
-
-    /// Takes the request at the head of the queue if it may have the write lock at log time `time`.
-    pub(crate) fn next_lock_request(
-        &mut self,
-        cx: &mut WriterContext,
-        time: u64,
-    ) -> Option<ShardRequest> {
-        while self.lock(cx.transactions) == WriteLock::Free
-            && let Some(next) = self.next_in_queue(cx)
-            && self.queue[next].asks_for_lock()
-            && let Some(request) = self.queue.remove(next)
-        {
-            match resume_refusal(cx, &request.op, time) {
-                Some(reason) => self.fail(request.id, RequestError::lost(Loss::aborted(reason))),
-                None => return Some(request),
-            }
-        }
+    /// Takes the request at the head of the queue if it waits for the writer to be free, which that is at
+    /// log time `time`.
+    pub(crate) fn next_turn(&mut self, cx: &mut WriterContext, time: u64) -> Option<RequestId> {
+        let request = self.queue.pop_front_if(|request| request.asks_for_writer())?;
+        let Some(reason) = resume_refusal(cx, &request.op, time) else { return Some(request.id) };
+        self.fail(request.id, RequestError::lost(Loss::aborted(reason)));
         None
     }
 
-    /// Takes the next request for the lock, if it may have that before the pending commits are
-    /// durable.
-    pub(crate) fn next_successor(&mut self, cx: &mut WriterContext) -> Option<ShardRequest> {
-        let may_write = self.may_start_writes(cx)
-            && !cx.env.sealed
-            && !cx.copy.is_disputed()
-            && write_quorum_error(cx.raft, &cx.env.policy, cx.env.now).is_none();
-        let next = self.next_in_queue(cx)?;
-        let is_alone = self.lock_waiters(cx.transactions).len() == 1;
-        let follows = may_write && cx.transactions.can_take_over(&self.queue[next], is_alone);
-        if follows { self.queue.remove(next) } else { None }
-    }
-
-    /// Until when the queued commits of earlier holders of the lock wait for that of the current
-    /// one, if they do. A round of replication costs more than a short transaction, so they should
-    /// share one. They wait only while more transactions wait for their turn: those keep the lock
-    /// busy during the round, and wait longer themselves.
+    /// Until when the queued commits wait for that of the lock's holder, if they do. They wait only while
+    /// more transactions wait for their turn: those keep the lock busy during the round, and wait longer
+    /// themselves. A round of replication costs more than a short transaction, so sharing one pays: see
+    /// "Transactions" in `docs/performance.md`.
     pub(super) fn gathers_until(&self, transactions: &Transactions) -> Option<Time> {
-        let waiting = self.lock_waiters(transactions).len() + transactions.claim_waiters();
-        let gathers = transactions.has_running_successor() && self.passing(transactions) < waiting;
+        let gathers = transactions.has_running_writer()
+            && self.queue.len() < transactions.waiters()
+            && self.queue.iter().all(ShardRequest::commits_journal);
         gathers.then_some(self.queue.front()?.arrived + GATHERING_MAX)
-    }
-
-    /// The place in the queue of the first request for the lock that others may not pass.
-    fn next_in_queue(&self, cx: &WriterContext) -> Option<usize> {
-        let mut gate = EndGate::default();
-        let place = self.lock_waiters(cx.transactions).position(|request| {
-            !gate.holds(cx.transactions, cx.env, request) && !is_held_back(cx.handover, request)
-        });
-        Some(self.passing(cx.transactions) + place?)
     }
 
     /// Begins the locked transaction in the engine.
@@ -140,6 +91,7 @@ impl Writer {
             WriteLock::Transaction,
             "a transaction begins under the lock"
         );
+        self.begin_attempt(cx);
         let limits = self.base_sql_limits(cx);
         cx.copy.submit(PendingEngineCall::Begin(id), EngineCallKind::Begin(limits));
     }
@@ -189,7 +141,7 @@ impl Writer {
         true
     }
 
-    /// Whether the commit of the concurrent transaction `id` may join a batch at log time `time`.
+    /// Whether the commit of the journal of `id` may join a batch at log time `time`.
     /// Otherwise answers it.
     pub(super) fn admit_commit(
         &mut self,
@@ -222,6 +174,8 @@ impl Writer {
             self.commit_ended(cx, &request, id, time);
         } else if self.queue.len() >= cx.env.limits.queue_max {
             self.fail(request.id, RequestError::Busy);
+        } else if cx.transactions.is_committing(id) {
+            self.queue.push_back(request);
         } else {
             // It runs no statements, so answer it before another transaction begins.
             self.queue.push_front(request);

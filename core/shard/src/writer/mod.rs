@@ -13,7 +13,6 @@ mod runs;
 mod schema_gate;
 mod write_wait;
 
-use std::collections::vec_deque::Iter;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -138,15 +137,15 @@ impl Writer {
         self.actions.pop_front()
     }
 
-    /// The holder of the write lock.
+    /// The user of the engine's writer.
     pub(super) fn lock(&self, transactions: &Transactions) -> WriteLock {
         let has_batch = self.is_executing() || self.open.is_some();
         match (has_batch, transactions.uses_writer(), self.is_sending()) {
-            (false, _, false) if transactions.is_locked() => WriteLock::Transaction,
             (false, false, false) => WriteLock::Free,
             (true, false, false) => WriteLock::Batch,
+            (false, true, false) => WriteLock::Transaction,
             (false, false, true) => WriteLock::Run,
-            _ => unreachable!("the write lock has one holder"),
+            _ => unreachable!("the engine's writer has one user"),
         }
     }
 
@@ -155,20 +154,9 @@ impl Writer {
         !(self.is_executing() || self.is_replicating() || transactions.uses_writer())
     }
 
-    /// The number of commits at the head of the queue that [pass the
-    /// lock](Transactions::passes_lock).
-    fn passing(&self, transactions: &Transactions) -> usize {
-        self.queue.iter().take_while(|request| transactions.passes_lock(request)).count()
-    }
-
-    /// The requests that wait for the write lock.
-    pub(super) fn lock_waiters(&self, transactions: &Transactions) -> Iter<'_, ShardRequest> {
-        self.queue.range(self.passing(transactions)..)
-    }
-
-    /// Queues a request ahead of all that wait for the write lock.
-    fn enqueue_first(&mut self, transactions: &Transactions, request: ShardRequest) {
-        self.queue.insert(self.passing(transactions), request);
+    /// The length of the queue.
+    pub(super) fn queued(&self) -> usize {
+        self.queue.len()
     }
 
     /// Removes a request from the queue without answering it.
@@ -218,9 +206,10 @@ impl Writer {
         env: &Environment,
         transactions: &Transactions,
     ) -> Option<Time> {
-        match transactions.passes_lock(self.queue.front()?) {
-            true => self.gathers_until(transactions).filter(|until| *until > env.now),
-            false => self.commit_delay.deadline(env.now),
+        self.queue.front()?;
+        match transactions.waiters() {
+            0 => self.commit_delay.deadline(env.now),
+            _ => self.gathers_until(transactions).filter(|until| *until > env.now),
         }
     }
 
@@ -301,34 +290,36 @@ impl Writer {
         })
     }
 
-    /// Queues a request for the write lock.
+    /// Notes the arrival of a request that may have to wait for the write lock.
+    pub(super) fn note_arrival(&mut self, now: Time, transactions: &Transactions) {
+        let is_idle = self.queue.is_empty() && self.open.is_none();
+        let last_expiry = self.last_expiry.max(transactions.last_timeout());
+        if is_idle
+            && !transactions.is_locked()
+            && transactions.waiters() == 0
+            && last_expiry.is_none_or(|at| now.since(at) > RETRY_GAP_MAX)
+        {
+            self.served = now;
+        }
+    }
+
+    /// Queues a request that the lock table has admitted.
     pub(super) fn enqueue_write(&mut self, cx: &mut WriterContext, write: ShardRequest) {
+        // The requests of transactions are bounded by their number.
+        let is_bounded = write.op.transaction().is_some() || write.asks_for_writer();
         if !cx.raft.is_leader() {
             self.fail(write.id, not_owner(cx.raft));
-        } else if self.queue.len() >= cx.env.limits.queue_max {
+        } else if self.queue.len() >= cx.env.limits.queue_max && !is_bounded {
             self.fail(write.id, RequestError::Busy);
-        } else if cx.transactions.passes_lock(&write) {
-            self.enqueue_first(cx.transactions, write);
         } else {
-            let is_idle =
-                self.queue.is_empty() && self.open.is_none() && !cx.transactions.is_locked();
-            if is_idle && self.last_expiry.is_none_or(|at| cx.env.now.since(at) > RETRY_GAP_MAX) {
-                self.served = cx.env.now;
-            }
-            // A client with a busy handler leaves the queue for each call of the handler. If it came back at
-            // the end, it would never reach the head while others keep writing.
-            let is_junior = |it: &&ShardRequest| {
-                write.transaction.waited_ms > 0 && it.waited(cx.env.now) < write.waited(cx.env.now)
-            };
-            let juniors = self.lock_waiters(cx.transactions).rev().take_while(is_junior).count();
-            self.queue.insert(self.queue.len() - juniors, write);
+            self.queue.push_back(write);
         }
     }
 
     /// Returns writes that were not appended to the head of the queue.
     fn requeue(&mut self, cx: &mut WriterContext, writes: Vec<ShardRequest>) {
         for write in writes.into_iter().rev() {
-            if !write.is_concurrent_commit() {
+            if !write.commits_journal() {
                 self.record_rolled_back(cx, &write);
             }
             self.queue.push_front(write);

@@ -5,9 +5,9 @@ use crate::api::WriteOutcome;
 use crate::batch::{ExecutedWrite, WriteBatch};
 use crate::copy::{DISPUTED_MESSAGE, LocalCopy};
 use crate::environment::{Environment, not_owner, write_quorum_error};
-use crate::transactions::EndGate;
 use quorate_raft::ids::Index;
 use quorate_raft::marks::sometimes;
+use quorate_raft::time::Time;
 use quorate_raft::{Membership, Raft};
 use quorate_sql::{Outcome, Position, RequestError};
 
@@ -190,11 +190,11 @@ impl Writer {
     }
 
     /// Fails writes whose deadline has passed, with an error that reflects how far they got.
-    /// `is_locked` says whether a transaction that is open or making progress holds the write lock.
+    /// `is_locked` says whether a write that is making progress has the writer.
     pub(crate) fn expire(&mut self, cx: &WriterContext, is_locked: bool) {
         let (env, now) = (cx.env, cx.env.now);
         let late = |deadline| now >= deadline;
-        self.expire_queued(cx, is_locked);
+        self.expire_queued(now, is_locked);
         let mut timed_out = Vec::new();
         let mut expire =
             |batch: &mut WriteBatch, error: fn(&ExecutedWrite, Position) -> RequestError| {
@@ -235,10 +235,8 @@ impl Writer {
     }
 
     /// Fails the queued writes that may wait no longer.
-    fn expire_queued(&mut self, cx: &WriterContext, is_locked: bool) {
-        let (now, mut gate) = (cx.env.now, EndGate::default());
+    fn expire_queued(&mut self, now: Time, is_blocked: bool) {
         for write in std::mem::take(&mut self.queue) {
-            let is_blocked = is_locked || gate.holds(cx.transactions, cx.env, &write);
             if now >= write.deadline || is_blocked && write.has_exceeded_busy_timeout(now) {
                 self.last_expiry = Some(now);
                 // A client waits for a live transaction, but fails over after other timeouts.

@@ -8,7 +8,8 @@ use crate::entry;
 use crate::environment::not_owner;
 use crate::types::StageId;
 use quorate_raft::ProposeError;
-use quorate_raft::ids::NodeId;
+use quorate_raft::Raft;
+use quorate_raft::ids::{Index, NodeId};
 use quorate_sql::{Position, RequestError, SqlError, SqlErrorKind};
 
 /// The state of a requested restore entry.
@@ -43,6 +44,14 @@ impl Writer {
         self.restore.as_ref().is_some_and(|request| request.state == RestoreState::Waiting)
     }
 
+    /// Whether a restore entry is waiting, or is in the log after the entry that the copy has `applied`.
+    pub(super) fn is_restore_ahead(&self, raft: &Raft, applied: Index) -> bool {
+        self.restore.as_ref().is_some_and(|request| match request.state {
+            RestoreState::Proposed(at) => at.term == raft.term() && at.index > applied,
+            _ => request.state == RestoreState::Waiting,
+        })
+    }
+
     /// The state of the restore entry for `stage`, or `None` if none was requested.
     pub(crate) fn restore_state(&self, stage: StageId) -> Option<&RestoreState> {
         self.restore.as_ref().filter(|r| r.stage == stage).map(|request| &request.state)
@@ -70,7 +79,7 @@ impl Writer {
         let leads = cx.raft.is_established_leader()
             && !cx.raft.is_transferring()
             && cx.raft.term() == stage.term;
-        let busy = self.is_executing() || self.is_sending() || cx.transactions.is_locked();
+        let busy = self.is_executing() || self.is_sending() || cx.transactions.is_writing();
         let (policy, membership) = (&cx.env.policy, cx.raft.membership());
         let lacks_voters = policy.awaits_start || policy.awaits_survivors(membership);
         if leads && (busy || lacks_voters || membership.is_joint()) {

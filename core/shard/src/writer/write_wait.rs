@@ -44,7 +44,8 @@ impl Writer {
         transactions: &Transactions,
         now: Time,
     ) -> Option<(WriteWait, Duration)> {
-        if self.queue.is_empty() && self.open.is_none() && !self.is_executing() {
+        let has_waiters = !self.queue.is_empty() || transactions.waiters() > 0;
+        if !has_waiters && self.open.is_none() && !self.is_executing() {
             return None;
         }
         let unserved = now.since(self.served);

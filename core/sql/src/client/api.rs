@@ -17,7 +17,8 @@ use crate::{Request, Response, ServerProcess};
 )]
 pub struct ConnectionId(pub u64);
 
-/// Identifies an application request. Assigned by the application and never reused.
+/// Identifies an application request. Assigned by the application and never reused. The client
+/// numbers its own requests downwards from [`u64::MAX`].
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]

@@ -195,6 +195,7 @@ impl Client {
             self.direct.open.remove(&node);
             self.servers.connections.remove(&id);
             self.out.push_back(Output::Close(id));
+            self.requests_lost(id, None);
         }
     }
 

@@ -104,6 +104,7 @@ impl Client {
         connection: ConnectionId,
         suspect: Option<ServerProcess>,
     ) {
+        self.reclaims.must_report = true;
         let unanswered =
             self.requests.in_flight.extract_if(.., |_, sent| sent.connection == connection);
         let unanswered = unanswered.collect();

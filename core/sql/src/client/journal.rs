@@ -6,11 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use quorate_raft::ids::Term;
 use quorate_raft::time::Time;
 
 use super::api::{ClientConfig, TicketId};
 use super::pending::ShardKey;
-use crate::{Journal, JournalStep, Origin, TransactionId, TransactionMode};
+use crate::{
+    Grant, Journal, JournalStep, Origin, Resume, TransactionId, TransactionKey, TransactionMode,
+};
 
 /// What a client knows about an open transaction.
 #[derive(Debug)]
@@ -25,8 +28,10 @@ pub(super) struct Tracked {
     /// The application's request that is pending in this transaction.
     pub(super) pending: Option<TicketId>,
     pub(super) last_used: Time,
-    /// Whether the commits of earlier holders of the write lock were pending at that time.
-    pub(super) has_predecessors: bool,
+    /// The grant in its last response.
+    pub(super) grant: Option<Grant>,
+    /// The last term in which the client has tried to replay it of its own accord.
+    pub(super) reclaimed_in: Option<Term>,
     /// Whether the application has requested a commit, or also uses another client for it.
     pub(super) may_have_committed: bool,
 }
@@ -35,6 +40,15 @@ impl Tracked {
     /// The steps so far, or the reason why the transaction cannot be replayed.
     pub(super) fn journal(&self) -> Result<&Journal, &'static str> {
         self.journal.as_ref().map_err(|reason| *reason)
+    }
+
+    /// The request that replays it, or the reason why there is none.
+    pub(super) fn resume(
+        &self,
+        key: impl FnOnce() -> TransactionKey,
+    ) -> Result<Resume, &'static str> {
+        let &Self { current: replaces, mode, origin, grant, .. } = self;
+        Ok(Resume { journal: self.journal()?.clone(), key: key(), replaces, mode, origin, grant })
     }
 
     fn bytes(&self) -> usize {
@@ -66,6 +80,10 @@ impl Journals {
         self.open.values()
     }
 
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (TransactionId, &mut Tracked)> {
+        self.open.iter_mut().map(|(id, tracked)| (*id, tracked))
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -93,7 +111,8 @@ impl Journals {
             journal: Ok(Journal::default()),
             pending: None,
             last_used: now,
-            has_predecessors: false,
+            grant: None,
+            reclaimed_in: None,
             may_have_committed: false,
         };
         self.open.insert(id, tracked);

@@ -31,6 +31,7 @@ mod in_flight;
 mod journal;
 mod limits;
 mod pending;
+mod reclaim;
 mod replay;
 mod requests;
 mod serve;
@@ -98,6 +99,7 @@ pub struct Client {
     direct: direct::DirectConnections,
     requests: pending::Requests,
     replays: replay::Replays,
+    reclaims: reclaim::Reclaims,
     /// The reason, if all servers rejected this client on the last attempt.
     refused: Option<String>,
     out: VecDeque<Output>,
@@ -118,6 +120,7 @@ impl Client {
             direct: direct::DirectConnections::default(),
             requests: pending::Requests::default(),
             replays: replay::Replays::default(),
+            reclaims: reclaim::Reclaims::default(),
             refused: None,
             out: VecDeque::new(),
         };
@@ -185,8 +188,14 @@ impl Client {
     #[must_use]
     pub fn current_transaction(&self, id: TransactionId) -> TransactionId {
         // A pending request outlives an evicted journal.
-        let of_request =
-            || self.requests.pending.get(&self.replays.ticket_of(id)?)?.request.op.transaction();
+        let of_request = || {
+            self.requests
+                .pending
+                .get(&self.replays.tickets_of(id).next()?)?
+                .request
+                .op
+                .transaction()
+        };
         self.replays.current(id).or_else(of_request).unwrap_or(id)
     }
 
@@ -208,6 +217,7 @@ impl Client {
 
     fn advance(&mut self) {
         self.maintain_connections();
+        self.reclaim_transactions();
         self.drive_requests();
         self.keep_transactions_alive();
     }

@@ -120,6 +120,12 @@ pub(super) struct Requests {
 }
 
 impl Requests {
+    pub(super) fn enqueue(&mut self, ticket: TicketId, pending: PendingRequest) {
+        self.due.insert((pending.deadline, ticket));
+        self.ready.push_back(ticket);
+        self.pending.insert(ticket, pending);
+    }
+
     /// Allocates a wire ID. IDs are never reused.
     pub(super) fn next_wire_id(&mut self) -> u64 {
         self.last_wire_id += 1;

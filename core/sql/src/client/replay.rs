@@ -4,7 +4,8 @@
 //! [`Resume`] request. If the server begins a new transaction from it, the application cannot tell
 //! the two apart, and its request is sent again in the new one. Otherwise it gets
 //! [`RequestError::TransactionLost`]. The `Resume` takes the place of the application's request,
-//! under its ticket and deadline, and is routed and retried like any other.
+//! under its ticket and deadline, and is routed and retried like any other. It names the transaction's
+//! [`Grant`](crate::Grant), so that the new owner runs the replays of all clients in their former order.
 //!
 //! # Invariants
 //!
@@ -37,7 +38,7 @@ use super::pending::{PendingRequest, ShardKey};
 use super::session::SessionKey;
 use crate::{
     Applied, Digest, Failover, JournalStep, Loss, Op, Origin, Reply, Request, RequestError,
-    Response, Resume, TransactionId, TransactionKey,
+    Response, TransactionId, TransactionKey,
 };
 
 const OVERLAPPING: &str = "its requests overlapped or were canceled";
@@ -80,13 +81,6 @@ type Release = Option<(ShardKey, TransactionId)>;
 /// The client's time, settings and source of transaction keys.
 type Environment<'a> = (Time, &'a ClientConfig, &'a mut ChaCha8Rng);
 
-/// Makes `op` refer to the transaction `current`.
-fn retarget(op: &mut Op, current: TransactionId) {
-    if let Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id) = op {
-        *id = current;
-    }
-}
-
 impl Replays {
     /// Whether no transaction is open.
     pub(super) fn is_empty(&self) -> bool {
@@ -118,9 +112,40 @@ impl Replays {
         self.journals.get(id).map(|open| open.current)
     }
 
-    /// The application's pending request in the transaction that it knows as `id`.
-    pub(super) fn ticket_of(&self, id: TransactionId) -> Option<TicketId> {
-        self.calls.iter().find(|(_, call)| call.id == id).map(|(ticket, _)| *ticket)
+    /// The application's pending requests in the transaction that it knows as `id`.
+    pub(super) fn tickets_of(&self, id: TransactionId) -> impl Iterator<Item = TicketId> {
+        self.calls.iter().filter(move |(_, call)| call.id == id).map(|(ticket, _)| *ticket)
+    }
+
+    /// The transactions that hold a lock and that only this client can replay, by the application's id.
+    pub(super) fn lock_holders(&mut self) -> impl Iterator<Item = (TransactionId, &mut Tracked)> {
+        self.journals
+            .iter_mut()
+            .filter(|(_, open)| open.grant.is_some() && !open.may_have_committed)
+    }
+
+    /// Makes `op` refer to the current incarnation of the transaction that the application knows as `id`.
+    pub(super) fn retarget(&self, id: TransactionId, op: &mut Op) {
+        if let (
+            Op::Step(target, _) | Op::Commit(target, ..) | Op::Rollback(target),
+            Some(current),
+        ) = (op, self.current(id))
+        {
+            *target = current;
+        }
+    }
+
+    /// Makes `transaction`, which has repeated the journal of `id`, its current incarnation. Fails with the
+    /// reason if the journal has been given up meanwhile.
+    pub(super) fn continue_in(
+        &mut self,
+        id: TransactionId,
+        transaction: TransactionId,
+    ) -> Result<(), &'static str> {
+        let open = self.journals.get_mut(id).ok_or(OVERLAPPING)?;
+        open.journal()?;
+        open.current = transaction;
+        Ok(())
     }
 
     /// Whether the request belongs to a transaction that this client has begun and remembers.
@@ -143,8 +168,8 @@ impl Replays {
             let others = self.calls.values_mut().filter(|call| call.id == id);
             others.for_each(|call| call.is_only_commit = false);
         }
+        self.retarget(id, &mut request.op);
         let Some(open) = self.journals.get_mut(id) else { return };
-        retarget(&mut request.op, open.current);
         let (Op::Step(_, steps) | Op::Commit(_, steps, ..)) = request.op else {
             self.end(config, id);
             return;
@@ -213,24 +238,7 @@ impl Replays {
         done: PendingRequest,
         response: Response,
     ) -> (Continuation, Release) {
-        let (id, deadline, (now, config, _)) = (call.id, done.deadline, &environment);
-        let (now, config) = (*now, *config);
-        // As for a new transaction, the second half of the timeout is left for the request itself.
-        if let Op::Resume(resume) = &done.request.op
-            && now + done.request.timeout / 2 < deadline
-            && self.may_follow_other_replay(id)
-        {
-            let release = match response.reply {
-                Reply::Began { transaction, .. } => Some((done.request.shard_key(), transaction)),
-                _ => None,
-            };
-            let key = TransactionKey(environment.2.next_u64());
-            let op = Op::Resume(Arc::new(Resume { key, ..Resume::clone(resume) }));
-            let mut retry = PendingRequest::new(Request { op, ..done.request }, deadline);
-            retry.retry_at = Some(now + config.backoff_min);
-            self.calls.insert(ticket, call);
-            return (Continuation::Send(retry), release);
-        }
+        let (id, deadline, config) = (call.id, done.deadline, environment.1);
         let failover = match response.reply.error() {
             Some(RequestError::TransactionLost { reason: Loss::Failover(cause) }) => Some(*cause),
             // No session records a commit without changes, so the owner may have forgotten it.
@@ -267,23 +275,14 @@ impl Replays {
     /// Starts a journal if the request began a transaction.
     fn on_untracked_response(
         &mut self,
-        (now, config, rng): Environment<'_>,
+        (now, config, _): Environment<'_>,
         done: PendingRequest,
         response: Response,
     ) -> (Continuation, Release) {
-        let PendingRequest { mut request, deadline, begun_in, .. } = done;
-        if let (&Reply::Began { transaction: id, at, .. }, &mut Op::Begin(ref mut key, mode)) =
-            (&response.reply, &mut request.op)
+        let PendingRequest { request, begun_in, .. } = done;
+        if let (&Reply::Began { transaction: id, at, .. }, &Op::Begin(_, mode)) =
+            (&response.reply, &request.op)
         {
-            // The new transaction gives way only in the first half of its timeout, which leaves the
-            // second half for beginning it.
-            if now + request.timeout / 2 < deadline && self.is_replay_expected(now, config, id) {
-                *key = TransactionKey(rng.next_u64());
-                let release = Some((request.shard_key(), id));
-                let mut retry = PendingRequest::new(request, deadline);
-                retry.retry_at = Some(now + config.backoff_min);
-                return (Continuation::Send(retry), release);
-            }
             if let Some((_, session)) = begun_in {
                 self.journals.open(
                     (now, config),
@@ -291,9 +290,6 @@ impl Replays {
                     request.shard_key(),
                     (mode, Origin::Session(session)),
                 );
-                if let Some(open) = self.journals.get_mut(id) {
-                    open.has_predecessors = response.predecessors.is_some();
-                }
             } else if let Some(digest) = Digest::of_response(&response) {
                 self.journals.open(
                     (now, config),
@@ -315,36 +311,6 @@ impl Replays {
         (Continuation::Complete(response), None)
     }
 
-    /// Whether the new transaction `begun` should give way to one that is about to be replayed.
-    ///
-    /// If no other transaction writes first, the replay finds the same content, and its rowids are
-    /// still free.
-    fn is_replay_expected(&self, now: Time, config: &ClientConfig, begun: TransactionId) -> bool {
-        self.journals.iter().any(|open| {
-            let (Some(old), Some(new)) = (open.current.term(), begun.term()) else { return false };
-            let call = open.pending.and_then(|ticket| self.calls.get(&ticket));
-            let is_lost = old < new || call.is_some_and(|call| call.interrupted.is_some());
-            let is_in_use = call.is_some() || now.since(open.last_used) < config.idle_timeout;
-            let has_steps = open.journal().is_ok_and(|journal| !journal.steps().is_empty());
-            open.current.shard == begun.shard && is_lost && is_in_use && has_steps
-        })
-    }
-
-    /// Whether the lost transaction `id` may have taken over the lock from another of this client,
-    /// whose commit is still pending. Its results repeat only after that commit, and its own could
-    /// spoil the other's replay.
-    fn may_follow_other_replay(&self, id: TransactionId) -> bool {
-        let Some(successor) = self.journals.get(id).filter(|it| it.has_predecessors) else {
-            return false;
-        };
-        self.journals.iter().any(|other| {
-            let is_committing = other.may_have_committed
-                && other.pending.is_some_and(|ticket| self.calls.contains_key(&ticket));
-            let is_earlier = other.last_used < successor.last_used;
-            other.current.shard == successor.current.shard && is_committing && is_earlier
-        })
-    }
-
     /// Updates the journal with a response that the application receives.
     fn record(
         &mut self,
@@ -362,7 +328,7 @@ impl Replays {
                 let open = self.journals.get_mut(id)?;
                 (open.pending, open.last_used) = (None, now);
                 if response.reply.completes_step() {
-                    open.has_predecessors = response.predecessors.is_some();
+                    open.grant = response.grant;
                 }
                 // Without a digest, the step did not run.
                 let digest = open.journal().ok().and_then(|_| Digest::of_response(response))?;
@@ -419,16 +385,14 @@ impl Replays {
     ) -> (Result<Request, Loss>, Release) {
         let Some(open) = self.journals.get(call.id) else { return (Err(cause.into()), None) };
         call.replays += 1;
-        let journal = match open.journal() {
+        let resume = match open.resume(|| TransactionKey(rng.next_u64())) {
             Err(obstacle) => return (Err(not_replayed(cause, obstacle)), None),
             Ok(_) if call.replays > config.limits.replays_max => {
                 return (Err(not_replayed(cause, "it failed too often")), None);
             }
-            Ok(journal) => journal.clone(),
+            Ok(resume) => resume,
         };
-        let (key, replaces) = (TransactionKey(rng.next_u64()), open.current);
-        let (mode, origin) = (open.mode, open.origin);
-        let op = Op::Resume(Arc::new(Resume { key, replaces, mode, origin, journal }));
+        let (replaces, op) = (resume.replaces, Op::Resume(Arc::new(resume)));
         let resume = Request::to(&open.shard, op, request.timeout);
         call.interrupted = Some((request, cause));
         // A snapshot is not on the server that gets the `Resume`.
@@ -446,19 +410,12 @@ impl Replays {
             let obstacle = reply.error().map(obstacle).unwrap_or_default();
             return (Err(not_replayed(cause, &obstacle)), None);
         };
-        let open = self.journals.get_mut(id).ok_or(OVERLAPPING);
-        match open.and_then(|open| open.journal().map(drop).map(|()| open)) {
-            Ok(open) => open.current = transaction,
-            Err(obstacle) => {
-                return (
-                    Err(not_replayed(cause, obstacle)),
-                    Some((request.shard_key(), transaction)),
-                );
-            }
+        if let Err(obstacle) = self.continue_in(id, transaction) {
+            return (Err(not_replayed(cause, obstacle)), Some((request.shard_key(), transaction)));
         }
         sometimes!(matches!(request.op, Op::Step(..)), TransactionReplayed);
         sometimes!(matches!(request.op, Op::Commit(..)), CommitReplayed);
-        retarget(&mut request.op, transaction);
+        self.retarget(id, &mut request.op);
         (Ok(request), None)
     }
 }

@@ -97,16 +97,7 @@ impl Client {
             request.op = Op::Rollback(*id);
         }
         self.replays.track(&self.config, ticket, &mut request);
-        self.enqueue(ticket, PendingRequest::new(request, deadline));
-    }
-
-    fn enqueue(&mut self, ticket: TicketId, pending: PendingRequest) {
-        self.requests.due.insert((pending.deadline, ticket));
-        match pending.retry_at {
-            Some(at) => _ = self.requests.due.insert((at, ticket)),
-            None => self.requests.ready.push_back(ticket),
-        }
-        self.requests.pending.insert(ticket, pending);
+        self.requests.enqueue(ticket, PendingRequest::new(request, deadline));
     }
 
     /// Fails expired requests, and sends those that are ready.
@@ -151,7 +142,8 @@ impl Client {
 
     /// Sends a request or queues it on its session. Returns `false` if no server is available.
     fn send(&mut self, ticket: TicketId) -> bool {
-        let Some(pending) = self.requests.pending.get(&ticket).filter(|p| p.sent_on.is_none())
+        let pending = self.requests.pending.get(&ticket);
+        let Some(pending) = pending.filter(|p| p.sent_on.is_none() && !self.is_parked(ticket))
         else {
             return true;
         };
@@ -686,6 +678,9 @@ impl Client {
         {
             self.requests.superseded.adopt(key, *transaction);
         }
+        if self.finish_reclaim(ticket, &done.request, &response.reply) {
+            return;
+        }
         let suspects = std::mem::take(&mut done.suspects);
         let (next, release) = self.replays.on_response(
             (self.now, &self.config, &mut self.rng),
@@ -700,11 +695,13 @@ impl Client {
             Continuation::Complete(response) => {
                 self.out.push_back(Output::Completed(ticket, response))
             }
-            Continuation::Send(next) => self.enqueue(ticket, PendingRequest { suspects, ..next }),
+            Continuation::Send(next) => {
+                self.requests.enqueue(ticket, PendingRequest { suspects, ..next })
+            }
         }
     }
 
-    /// Fails a step or commit whose outcome is unknown, and rolls its transaction back.
+    /// Fails a step or commit whose outcome is unknown, and replays its transaction or rolls it back.
     pub(super) fn lose_transaction(&mut self, ticket: TicketId, loss: Loss) {
         let Some(PendingRequest { request, .. }) = self.requests.pending.get(&ticket) else {
             return;
@@ -712,7 +709,11 @@ impl Client {
         if let Some(id) = request.op.transaction() {
             let shard = request.shard_key();
             self.complete(ticket, RequestError::lost(loss).into());
-            self.notify(&shard, Op::Rollback(id));
+            // A replay takes over the lock, which a rollback would pass to another writer.
+            // Test: `replay_at_the_same_owner_keeps_the_lock`.
+            if !self.requests.pending.contains_key(&ticket) {
+                self.notify(&shard, Op::Rollback(id));
+            }
         }
     }
 
@@ -723,20 +724,6 @@ impl Client {
         {
             sometimes!(BeginAbandoned);
             self.notify(&removed.request.shard_key(), Op::Abandon(key));
-        }
-    }
-
-    /// See [`ClientConfig::keeps_alive`](super::ClientConfig::keeps_alive). The timer of the pings gets here often
-    /// enough.
-    pub(super) fn keep_transactions_alive(&mut self) {
-        if self.config.keeps_alive && self.now >= self.requests.keep_alive_due {
-            let interval = self.config.ping_interval;
-            self.requests.keep_alive_due = self.now + interval;
-            for (shard, id) in
-                self.replays.idle(self.now, interval..crate::limits::LIVE_IDLE_TIMEOUT)
-            {
-                self.notify(&shard, Op::KeepAlive(id));
-            }
         }
     }
 

@@ -8,21 +8,29 @@
 //! * Each request gets exactly one response, with its own ID.
 //! * Requests in flight stay within the [`ServiceLimits`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use thiserror::Error;
 
 use super::api::{ToClient, ToServer};
 use super::limits::ServiceLimits;
+use super::pending::ShardKey;
 use crate::limits::TINY_BYTES_MAX;
-use crate::{Request, RequestError, Response, ServerProcess};
+use crate::{Op, Request, RequestError, Response, ServerProcess};
 
 /// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Upper bound on the timeout of a statement that cannot be split, such as `CREATE INDEX`.
 const TIMEOUT_MAX_INDIVISIBLE: Duration = Duration::from_secs(3600);
+
+/// A connection remembers this many shards on which it has used transactions, each with a name of at most
+/// this many bytes. The locks on any others are freed by the idle limit.
+const SHARDS_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 256;
+/// How long the report of a closed connection waits for an owner.
+const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The action to take for a client message.
 #[derive(Clone, PartialEq, Debug)]
@@ -55,6 +63,8 @@ pub struct Service {
     in_flight: BTreeMap<u64, usize>,
     bytes: usize,
     limits: ServiceLimits,
+    /// The shards on which the client may have a lock. The one that it has used last is last.
+    shards: VecDeque<ShardKey>,
 }
 
 impl Service {
@@ -86,6 +96,7 @@ impl Service {
             let response = RequestError::Busy.into();
             return Ok(ServiceAction::Send(ToClient::Reply { id, response }));
         }
+        self.note_shard(&request);
         self.in_flight.insert(id, bytes);
         self.bytes += bytes;
         let longest = if request.transaction.is_indivisible() {
@@ -95,6 +106,26 @@ impl Service {
         };
         request.timeout = request.timeout.min(longest);
         Ok(ServiceAction::Execute(id, request))
+    }
+
+    fn note_shard(&mut self, Request { database, shard, op, .. }: &Request) {
+        let may_lock =
+            matches!(op, Op::Begin(..) | Op::Resume(_) | Op::Step(..) | Op::KeepAlive(_));
+        let name_bytes = database.len() + shard.as_ref().map_or(0, String::len);
+        if !may_lock || op.is_read_only() || name_bytes > NAME_BYTES_MAX {
+            return;
+        }
+        let known = self.shards.iter().rposition(|it| (&it.0, &it.1) == (database, shard));
+        let key = known.and_then(|place| self.shards.remove(place));
+        self.shards.push_back(key.unwrap_or_else(|| (database.clone(), shard.clone())));
+        if self.shards.len() > SHARDS_MAX {
+            self.shards.pop_front();
+        }
+    }
+
+    /// The requests that tell the owners that the client has closed this connection.
+    pub fn disconnections(&self) -> impl Iterator<Item = Request> {
+        self.shards.iter().map(|shard| Request::to(shard, Op::Disconnected, DISCONNECTED_TIMEOUT))
     }
 
     /// Wraps the node's response for the client. Returns `None` if the request is not in flight.

@@ -454,6 +454,7 @@ impl Client {
                 let server = connection.node.and_then(|node| self.layout.server(node));
                 connection.is_listed_impaired = server.is_some_and(|server| server.is_impaired);
             }
+            self.reclaims.is_due = true;
             self.prune_sessions();
             if let Some(before) = before {
                 self.prune_seen(&before);

@@ -47,6 +47,7 @@ fn respond(message: ToServer) -> ToClient {
             state: None,
             inputs: None,
             predecessors: None,
+            grant: None,
             shard: Some(of),
         },
     }

@@ -20,10 +20,13 @@ pub(crate) fn cut_short_error() -> SqlError {
 /// Only its last statement would be undone, so it must have no other. `ROLLBACK TO` may have to read
 /// what earlier steps have written to a file, and a failure would end the transaction.
 pub(crate) fn is_brief_step(step: &Statements) -> bool {
-    let rolls_back = |statement: &Statement| {
+    step.statements().len() == 1 && !rolls_back_to_savepoint(step) && changes_only_rows(step)
+}
+
+pub(super) fn rolls_back_to_savepoint(step: &Statements) -> bool {
+    step.statements().iter().any(|statement| {
         matches!(SavepointCommand::parse(&statement.sql), Some(SavepointCommand::RollbackTo(_)))
-    };
-    matches!(step.statements(), [statement] if !rolls_back(statement)) && changes_only_rows(step)
+    })
 }
 
 /// Whether the journal of `work`, if it has one, can be attempted.

@@ -95,6 +95,7 @@ impl Executor {
         txn: &mut InteractiveState,
         step: &Work,
     ) -> Result<StepResult, Fault> {
+        txn.limits = step.limits(&txn.limits);
         if let Some(journal) = step.journal()
             && let Err(error) = self.repeat(txn, journal, None)?
         {

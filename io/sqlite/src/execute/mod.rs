@@ -4,6 +4,7 @@ pub(crate) mod application;
 pub(crate) mod authorizer;
 pub(crate) mod brief;
 pub(crate) mod counters;
+mod dependencies;
 pub(crate) mod describe;
 pub(crate) mod executor;
 pub(crate) mod extensions;

@@ -253,7 +253,9 @@ impl Executor {
             self.statements.authorizer.set_enforcing(true);
             self.open_temp_schema(lifetime)?;
             let mut rows = match transaction.journal() {
-                Some(journal) => self.run_journal(journal, limits).map(|()| Vec::new())?,
+                Some(journal) => {
+                    self.run_journal(journal, &transaction.limits(limits)).map(|()| Vec::new())?
+                }
                 None => self.run_statements(transaction, limits)?,
             };
             self.restore_auto_merge(&merge_disabled)?;
@@ -471,7 +473,8 @@ impl Executor {
             self.align_changes()?;
         }
         let captured = self.capture().size();
-        let run = || self.statements.run(&self.conn, &mut prepared, budget);
+        let mut run = || self.statements.run(&self.conn, &mut prepared, budget);
+        let run = || self.noting_dependencies(&info, &mut run);
         // The quota does not limit a query, whether or not it is sent together with writes.
         let run = || temp::exempt_if(!info.writes, run);
         let run = || self.counters.track(&self.conn, info.writes, run);

@@ -1,23 +1,23 @@
-//! Workspaces: connections that run a transaction without the write lock.
+//! Workspaces: connections that run a transaction without the engine's writer.
 //!
 //! A workspace is an [`Executor`] whose connection SQLite treats as *private* (see the patches in
 //! `io/sqlite-sys/patches`). Its write transactions take no lock and never reach the WAL. Their changes
 //! stay in the page cache, over an ordinary read snapshot, until they are rolled back. Statements
 //! therefore run through the same code as when the writer repeats them.
-//!
-//! A transaction that takes a workspace over continues in the same SQLite transaction.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use quorate_engine::{Fault, PrivateOptions, PrivateResult, PrivateStep, Touched, Work};
+use quorate_engine::{
+    Fault, Fingerprint, PrivateOptions, PrivateResult, PrivateStep, Touched, Work,
+};
 use quorate_sql::{Digest, Position, SqlError, SqlErrorKind, StatementKind};
 use rusqlite::{InterruptHandle, Statement};
 
 use super::authorizer::StatementInfo;
-use super::brief::{has_brief_journal, is_brief_step};
+use super::brief::{has_brief_journal, is_brief_step, rolls_back_to_savepoint};
 use super::describe::writes;
 use super::executor::Executor;
 use super::interactive::InteractiveState;
@@ -26,6 +26,7 @@ use super::temp_schema::TempSchema;
 use super::watch::StatementWatch;
 use crate::checksum::damage::DamageWatch;
 use crate::errors::{ExecError, fault, refusal};
+use crate::ffi::inputs::with_ends;
 use crate::ffi::reads::with_rows_read;
 use crate::ffi::{brief, has_deferred_violations};
 use crate::files::open::{BEGIN_IMMEDIATE, ConnectionRole, READ_SCHEMA_VERSION, read_meta};
@@ -38,8 +39,6 @@ const REBUILD_TIME_MAX: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrivateMode {
     may_write: bool,
-    /// See [`PrivateOptions::must_repeat`].
-    must_repeat: bool,
 }
 
 /// The error for a statement that only the writer can run. SQLite reports the same kind when the
@@ -64,8 +63,7 @@ impl Executor {
         let is_allowed = mode.may_write && info.writes && !changes_more;
         // The check does not refresh what FTS5 has cached; see `SqliteReader`.
         let is_misled = self.has_virtual_tables && checks_integrity(sql);
-        let may_differ = mode.must_repeat && info.reads_storage;
-        if writes(statement, info) && !is_allowed || is_misled || may_differ {
+        if writes(statement, info) && !is_allowed || is_misled {
             return Err(needs_lock());
         }
         Ok(())
@@ -74,8 +72,6 @@ impl Executor {
 
 /// The transaction in a workspace.
 struct OpenTransaction {
-    /// See [`PrivateOptions::transaction`].
-    number: u64,
     txn: InteractiveState,
     /// The position of its snapshot.
     at: Position,
@@ -143,7 +139,7 @@ impl Workspace {
         step: &Work,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
-        self.checked(|workspace| workspace.run(step, options))
+        self.checked(|workspace| with_ends(&options.ends, || workspace.run(step, options)))
     }
 
     /// Makes a brief attempt at a step. Returns `None` if it has to run on a worker. A transaction that
@@ -160,8 +156,7 @@ impl Workspace {
         let has_plain_connection =
             !self.executor.temp.in_use && self.executor.counters.settings().is_default();
         let may_be_brief = match &self.open {
-            Some(open) if open.number == options.transaction => has_plain_connection,
-            Some(_) => has_plain_connection && has_brief_journal(step),
+            Some(_) => has_plain_connection,
             None => has_brief_journal(step),
         };
         if !may_be_brief || !is_brief_step(step) {
@@ -206,25 +201,15 @@ impl Workspace {
         self.executor.reset_after_rollback(self.executor.foreign_keys)
     }
 
-    /// Begins a transaction on the changes of its `predecessor`, or else on a new snapshot.
-    fn begin(
-        &mut self,
-        options: &PrivateOptions,
-        predecessor: Option<OpenTransaction>,
-    ) -> Result<OpenTransaction, Fault> {
+    /// Begins a transaction on a new snapshot.
+    fn begin(&mut self, options: &PrivateOptions) -> Result<OpenTransaction, Fault> {
         let executor = &mut self.executor;
         executor.update_length_limit(&options.limits)?;
         executor.capture().start(&options.limits);
         executor.temp = TempSchema::default();
         executor.counters.load(Some(Default::default()));
-        let at = match predecessor {
-            Some(mut earlier) => {
-                executor.release_savepoints(&mut earlier.txn).map(|()| earlier.at)?
-            }
-            None => self.take_snapshot()?,
-        };
-        let (number, txn) = (options.transaction, InteractiveState::new(&options.limits));
-        Ok(OpenTransaction { number, txn, at, is_writer: false, cost: Duration::ZERO })
+        let (at, txn) = (self.take_snapshot()?, InteractiveState::new(&options.limits));
+        Ok(OpenTransaction { txn, at, is_writer: false, cost: Duration::ZERO })
     }
 
     /// Begins an SQLite transaction, and returns the position of its snapshot.
@@ -250,19 +235,16 @@ impl Workspace {
         step: &Work,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
-        let (started, must_repeat) = (Instant::now(), options.must_repeat);
+        let started = Instant::now();
         let (mut open, is_new) = match self.open.take() {
-            Some(open) if open.number == options.transaction => (open, false),
-            None if options.has_predecessors => {
-                return Ok((Position::ZERO, PrivateResult::Missing));
-            }
-            predecessor => (self.begin(options, predecessor)?, true),
+            Some(open) => (open, false),
+            None => (self.begin(options)?, true),
         };
         open.txn.set_limits(&options.limits);
         if is_new && let Some(journal) = step.journal() {
             // The journal of a transaction that may not write any more still has to be repeated.
             let may_write = options.may_write || options.is_writer;
-            self.executor.private = Some(PrivateMode { may_write, must_repeat });
+            self.executor.private = Some(PrivateMode { may_write });
             if let Err(error) = self.executor.repeat(&mut open.txn, journal, None)? {
                 self.roll_back()?;
                 let diverged = !is_for_writer(&error, true);
@@ -274,12 +256,20 @@ impl Workspace {
                 return Ok((open.at, result));
             }
         }
-        self.executor.private = Some(PrivateMode { may_write: options.may_write, must_repeat });
+        self.executor.private = Some(PrivateMode { may_write: options.may_write });
         self.executor.capture().take_touched();
         let (result, read) =
             with_rows_read(|| self.executor.own_step(&mut open.txn, step, options.inputs.clone()));
         let (result, written) = (result?, self.executor.capture().take_touched());
-        let (at, touched) = (open.at, Box::new(Touched { read, ..written }));
+        let (at, mut touched) = (open.at, Box::new(Touched { read, ..written }));
+        // A commit that is not in the snapshot may contain the missing parent.
+        if has_deferred_violations(&self.executor.conn) {
+            touched.depend_on(Fingerprint::ANYTHING);
+        }
+        // The rowids that it has generated may have been given up again.
+        if rolls_back_to_savepoint(step) {
+            touched.change(Fingerprint::ANYTHING);
+        }
         let needs_lock = result.outcome.error().is_some_and(|error| {
             // `WITH` counts as a query, but can start a write.
             let has_with = step.statements().iter().any(|it| it.kind() == StatementKind::With);
@@ -297,17 +287,7 @@ impl Workspace {
             return Ok((at, PrivateResult::NeedsLock));
         }
         let digest = Digest::of_outcome(&result.outcome);
-        let can_hand_on = self.can_hand_on();
-        Ok((at, PrivateResult::Ran(PrivateStep { result, digest, touched, can_hand_on })))
-    }
-
-    /// See [`PrivateStep::can_hand_on`]. Temporary objects would also be visible to the next
-    /// transaction.
-    fn can_hand_on(&self) -> bool {
-        self.is_open()
-            && !self.executor.temp.in_use
-            && !has_deferred_violations(&self.executor.conn)
-            && !self.executor.capture().needs_normalizing()
+        Ok((at, PrivateResult::Ran(PrivateStep { result, digest, touched })))
     }
 }
 

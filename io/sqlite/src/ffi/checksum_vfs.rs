@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use rusqlite::{Connection, ffi};
 
-use super::{brief, cached_reads, check, inputs, memory, reads};
+use super::{brief, cached_reads, check, inputs, memory, programs, reads};
 use crate::checksum::table::ChecksumTable;
 use crate::checksum::wal_mark::WalMark;
 use crate::checksum::{self, damage};
@@ -35,6 +35,7 @@ const NEW_ROWID: c_int = 0x5155_0005;
 const MAKE_PRIVATE: c_int = 0x5155_0006;
 const RANDOM_ROWID: c_int = 0x5155_0007;
 const ROW_READ: c_int = 0x5155_0008;
+const PROGRAM: c_int = 0x5155_0009;
 const CUT_SHORT: c_int = 0x5155_0201;
 
 // Those for the checksum table.
@@ -303,13 +304,21 @@ unsafe extern "C" fn file_control(
         return if brief::cut_short() { ffi::SQLITE_INTERRUPT } else { ffi::SQLITE_OK };
     }
     if op == NEW_ROWID {
-        inputs::note_new_rowid();
+        // SAFETY: the patch passes a rowid and its table with this opcode.
+        inputs::on_new_rowid(unsafe { &mut *argument.cast() });
         return ffi::SQLITE_OK;
     }
     if op == RANDOM_ROWID {
         // SAFETY: the patch passes an initialized 64-bit integer with this opcode.
         inputs::fill_random(unsafe { &mut *argument.cast::<[u8; 8]>() });
         return ffi::SQLITE_OK;
+    }
+    if op == PROGRAM {
+        // SAFETY: the patch passes a program, or else null to ask whether one is wanted.
+        if let Some(program) = unsafe { argument.cast::<programs::Program>().as_ref() } {
+            programs::note_program(program);
+        }
+        return if programs::wants_program() { ffi::SQLITE_OK } else { ffi::SQLITE_DONE };
     }
     if op == ROW_READ {
         if !reads::wants_row() {

@@ -1,13 +1,13 @@
 //! Gives SQLite the time and random bytes of the step that this thread is running.
 //!
 //! The time comes through the VFS, and random bytes through replacements of the two SQL functions.
-//! Outside [`with_inputs`], SQLite uses its own. It always chooses rowids itself, and a patch
-//! (`io/sqlite-sys/patches`) reports when it has done so.
+//! Outside [`with_inputs`], SQLite uses its own. It chooses rowids itself, and a patch
+//! (`io/sqlite-sys/patches`) reports each. A workspace can then raise it above those that it does not see.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::c_int;
 
-use quorate_engine::InputSource;
+use quorate_engine::{InputSource, TableEnd};
 use rusqlite::ffi;
 
 struct Scope {
@@ -18,7 +18,20 @@ struct Scope {
 
 thread_local! {
     static SCOPE: RefCell<Option<Scope>> = const { RefCell::new(None) };
-    static HAS_NEW_ROWID: Cell<bool> = const { Cell::new(false) };
+    static ENDS: RefCell<Vec<TableEnd>> = const { RefCell::new(Vec::new()) };
+    static NEW_ROWID: Cell<Option<NewRowid>> = const { Cell::new(None) };
+    /// The rowids that the statement has generated, less those that [`take_new_rowid`] has returned.
+    static UNUSED_ROWIDS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// A rowid that SQLite has derived from the largest one of a table. The argument of the patch's file
+/// control.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct NewRowid {
+    pub(crate) rowid: i64,
+    /// The root page of the table.
+    pub(crate) root: u32,
 }
 
 /// Runs `work` with the inputs from `source`, and returns that too.
@@ -40,18 +53,45 @@ pub(crate) fn with_inputs<T>(
 /// Lets the next statement have a time of its own.
 pub(crate) fn begin_statement() {
     SCOPE.with_borrow_mut(|scope| scope.iter_mut().for_each(|scope| scope.time = None));
-    HAS_NEW_ROWID.set(false);
+    NEW_ROWID.set(None);
+    UNUSED_ROWIDS.set(0);
 }
 
-/// Records that SQLite has derived a rowid from the largest one of a table.
-pub(super) fn note_new_rowid() {
-    HAS_NEW_ROWID.set(true);
+/// Runs `work`, in which SQLite generates only rowids beyond `ends`.
+pub(crate) fn with_ends<T>(ends: &[TableEnd], work: impl FnOnce() -> T) -> T {
+    // The thread may go on to run the writer, even after a panic.
+    struct Clear;
+    impl Drop for Clear {
+        fn drop(&mut self) {
+            ENDS.with_borrow_mut(Vec::clear);
+        }
+    }
+    let _clear = Clear;
+    ENDS.with_borrow_mut(|current| current.extend(ends));
+    work()
 }
 
-/// Whether it has done so in this statement since the last call, and so probably for the row that is
-/// being inserted.
-pub(crate) fn take_new_rowid() -> bool {
-    HAS_NEW_ROWID.take()
+/// Records a rowid that SQLite is about to use, and raises it if necessary.
+pub(super) fn on_new_rowid(new: &mut NewRowid) {
+    ENDS.with_borrow(|ends| {
+        if let Some(end) = ends.iter().find(|end| end.table == new.root) {
+            new.rowid = new.rowid.max(end.last.saturating_add(1));
+        }
+    });
+    NEW_ROWID.set(Some(*new));
+    UNUSED_ROWIDS.set(UNUSED_ROWIDS.get() + 1);
+}
+
+/// The rowid that the statement has generated last, if that is the one of the row that it is inserting.
+pub(crate) fn take_new_rowid(inserted: i64) -> Option<NewRowid> {
+    let new = NEW_ROWID.take().filter(|new| new.rowid == inserted)?;
+    UNUSED_ROWIDS.set(UNUSED_ROWIDS.get() - 1);
+    Some(new)
+}
+
+/// Whether the statement has generated a rowid that [`take_new_rowid`] has not returned.
+pub(crate) fn has_unused_rowids() -> bool {
+    UNUSED_ROWIDS.get() > 0
 }
 
 /// Fills `out` with random bytes.

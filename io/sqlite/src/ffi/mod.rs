@@ -17,6 +17,7 @@ pub(super) mod like;
 pub(super) mod memory;
 pub(super) mod packed_rows;
 pub(super) mod preupdate;
+pub(super) mod programs;
 pub(super) mod query_table;
 pub(super) mod reads;
 pub(super) mod shared_words;

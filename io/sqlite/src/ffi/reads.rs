@@ -32,6 +32,14 @@ pub(crate) fn with_rows_read<T>(work: impl FnOnce() -> T) -> (T, Vec<Fingerprint
     (result, ROWS.take().unwrap_or_default())
 }
 
+/// Runs `work` within [`with_rows_read`], and also returns its row if it has read exactly one.
+pub(crate) fn with_only_row<T>(work: impl FnOnce() -> T) -> (T, Option<Fingerprint>) {
+    let before = ROWS.with_borrow(|rows| rows.as_ref().map_or(0, Vec::len));
+    let result = work();
+    let only = |rows: &[Fingerprint]| if let [row] = rows[before..] { Some(row) } else { None };
+    (result, ROWS.with_borrow(|rows| only(rows.as_ref()?)))
+}
+
 /// Whether another row would be recorded.
 pub(super) fn wants_row() -> bool {
     ROWS.with_borrow(|rows| rows.as_ref().is_some_and(|rows| rows.len() < Fingerprint::ROWS_MAX))

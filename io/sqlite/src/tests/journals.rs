@@ -306,27 +306,3 @@ fn random_transactions_conflict_only_if_they_overlap_and_replicate() {
     assert!(query(&copies.follower, unindexed).is_empty());
     copies.finish();
 }
-
-#[test]
-fn random_transactions_that_take_over_a_workspace_never_conflict() {
-    let (mut copies, mut rng) = (Copies::with(&INDEXED), TestRng(2));
-    let (mut txn, mut pending) = (Concurrent::new(&copies), Vec::new());
-    for _ in 0..300 {
-        for _ in 0..=rng.below(4) {
-            // A failed statement is recorded too, and must fail again.
-            _ = txn.outcome(&[&random_statement(&mut rng)]);
-        }
-        pending.push(txn.hand_on());
-        let is_last = rng.one_in(12);
-        while !pending.is_empty() && (is_last || rng.one_in(3)) {
-            let outcomes = copies.batch(&pending);
-            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-            pending.drain(..outcomes.len());
-        }
-        if is_last {
-            txn = Concurrent::new(&copies);
-        }
-    }
-    txn.finish();
-    copies.finish();
-}

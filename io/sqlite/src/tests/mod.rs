@@ -8,6 +8,7 @@ mod caretaker;
 mod checksums;
 mod conformance;
 mod connection;
+mod dependencies;
 mod describing;
 mod django;
 mod effects;

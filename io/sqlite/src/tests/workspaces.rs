@@ -20,15 +20,7 @@ pub(super) struct Concurrent {
 
 /// The options of a concurrent transaction that is expected to write.
 pub(super) fn writer_options(limits: SqlLimits) -> PrivateOptions {
-    PrivateOptions {
-        transaction: 1,
-        limits,
-        may_write: true,
-        is_writer: true,
-        must_repeat: false,
-        has_predecessors: false,
-        inputs: None,
-    }
+    PrivateOptions { limits, may_write: true, is_writer: true, ends: Vec::new(), inputs: None }
 }
 
 impl Concurrent {
@@ -76,15 +68,6 @@ impl Concurrent {
         let commit = self.continued(&[]);
         self.workspace.close().unwrap();
         self.steps.clear();
-        commit
-    }
-
-    /// Like [`Self::finish`], but the next transaction takes the workspace over.
-    pub(super) fn hand_on(&mut self) -> Work {
-        let commit = self.continued(&[]);
-        self.steps.clear();
-        self.options.transaction += 1;
-        (self.options.has_predecessors, self.options.must_repeat) = (true, true);
         commit
     }
 
@@ -391,58 +374,16 @@ fn rows_that_are_read_are_reported_like_those_that_are_changed() {
 }
 
 #[test]
-fn successor_sees_the_changes_of_its_predecessor_and_nothing_of_its_connection() {
-    let mut copies = Copies::with(&["CREATE TABLE t(k INTEGER PRIMARY KEY, a)"]);
-    let mut txn = Concurrent::new(&copies);
-    txn.run("SAVEPOINT s");
-    txn.run("INSERT INTO t(a) VALUES('first')");
-    let first = txn.hand_on();
-    let counters = "SELECT changes(), total_changes(), last_insert_rowid()";
-    assert_eq!(txn.run(counters), [[int(0), int(0), int(0)]]);
-    assert!(txn.outcome(&["ROLLBACK TO s"]).is_err());
-    assert_eq!(txn.run("INSERT INTO t(a) VALUES('second') RETURNING k"), [[int(2)]]);
-    assert_eq!(query(&copies.owner, "SELECT count(*) FROM t"), [[int(0)]]);
-    let second = txn.hand_on();
-
-    // The changes of the predecessors cannot be had from the copy.
-    txn.workspace.close().unwrap();
-    assert_eq!(txn.try_step(&["SELECT count(*) FROM t"]), PrivateResult::Missing);
-    assert!(copies.batch(&[first, second]).iter().all(Result::is_ok));
-    txn.options.has_predecessors = false;
-    assert_eq!(txn.run("SELECT count(*) FROM t"), [[int(2)]]);
-    copies.finish();
-}
-
-#[test]
-fn workspace_is_not_handed_on_if_its_commit_would_fail_or_store_something_else() {
-    let copies = Copies::with(&[
-        "CREATE TABLE p(k INTEGER PRIMARY KEY)",
-        "CREATE TABLE c(p REFERENCES p DEFERRABLE INITIALLY DEFERRED)",
-        "CREATE TABLE g(j, v AS (json_array(j)) STORED)",
-        "CREATE INDEX computed ON g(json_array(j))",
-    ]);
-    let mut txn = Concurrent::new(&copies);
-    let mut can_hand_on = |sql| match txn.try_step(&[sql]) {
-        PrivateResult::Ran(step) => step.can_hand_on,
-        other => panic!("{sql}: {other:?}"),
-    };
-    assert!(!can_hand_on("INSERT INTO c VALUES(1)"));
-    assert!(can_hand_on("INSERT INTO p VALUES(1)"));
-    assert!(!can_hand_on("INSERT INTO g(j) VALUES(json('[1]'))"));
-}
-
-#[test]
-fn step_that_must_repeat_cannot_read_how_the_data_is_stored() {
+fn step_that_reads_how_the_data_is_stored_says_so() {
     let copies = Copies::with(&["CREATE VIEW pages AS SELECT * FROM pragma_page_count"]);
     let mut txn = Concurrent::new(&copies);
-    for sql in [
-        "SELECT count(*) FROM dbstat",
-        "SELECT * FROM pragma_freelist_count",
-        "SELECT * FROM pages",
+    for (sql, expected) in [
+        ("SELECT count(*) FROM dbstat", true),
+        ("SELECT * FROM pragma_freelist_count", true),
+        ("SELECT * FROM pages", true),
+        ("SELECT count(*) FROM sqlite_schema", false),
     ] {
-        txn.options.must_repeat = false;
-        txn.run(sql);
-        txn.options.must_repeat = true;
-        assert_eq!(txn.try_step(&[sql]), PrivateResult::NeedsLock, "{sql}");
+        let PrivateResult::Ran(step) = txn.try_step(&[sql]) else { panic!("{sql}") };
+        assert_eq!(step.touched.reads_storage, expected, "{sql}");
     }
 }

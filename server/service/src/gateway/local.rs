@@ -70,11 +70,22 @@ impl LocalNode {
         request: Request,
         on_progress: F,
     ) -> impl Future<Output = Result<sql::Response, Stopped>> + use<'_, F> {
+        self.sql_from((principal, None), request, on_progress)
+    }
+
+    /// Like [`Self::sql`], with the connection of a failover client.
+    pub(crate) fn sql_from<F: Fn() -> bool + Send + Sync + 'static>(
+        &self,
+        (principal, connection): (&Principal, Option<sql::ClientConnection>),
+        request: Request,
+        on_progress: F,
+    ) -> impl Future<Output = Result<sql::Response, Stopped>> + use<'_, F> {
         if let Err(error) = self.auth.authorize_sql(principal, &request) {
             return Either::Left(std::future::ready(Ok(error.into())));
         }
         let mut request = Work::request(request, principal.caller().cloned());
         request.transaction.client = Some(principal.address);
+        request.transaction.connection = connection;
         Either::Right(self.request_stats.run(&self.handle, request, on_progress))
     }
 

@@ -18,7 +18,8 @@ use quorate_node::ClusterVersion;
 use quorate_node::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_node::client;
 use quorate_node::client::{DuplicateRequestId, Service, ToClient, ToServer};
-use quorate_node::sql::{Request, RequestError, Response};
+use quorate_node::engine::Work;
+use quorate_node::sql::{self, Request, RequestError, Response};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
@@ -112,9 +113,18 @@ pub(super) async fn serve(
     let incoming = incoming.switch_to::<ToServer>(bytes_max);
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
     connection.understood = hello.versions.newest;
+    if connection.understood >= ClusterVersion::SAFE_DEFAULTS {
+        connection.id = Some(sql::ClientConnection(getrandom::u64().map_err(io::Error::other)?));
+    }
     wire::frame(&client::greeting(process), &mut connection.out);
     let _client_guard = app.client_metrics.track_connection();
-    connection.run(incoming, writer, stop_rx).await
+    let is_stopping = stop_rx.clone();
+    let result = connection.run(incoming, writer, stop_rx).await;
+    // The clients of a node that stops are alive, and may take longer to find another.
+    if !*is_stopping.borrow() {
+        connection.report_disconnection().await;
+    }
+    result
 }
 
 /// Whether the node, which has dropped a request, reports why it has stopped. It does not after a panic.
@@ -144,6 +154,8 @@ async fn with_close_timeout(write: impl Future<Output = io::Result<()>>) -> io::
 struct ClientConnection {
     app: Arc<LocalNode>,
     principal: Principal,
+    /// `None` for a client of release 0.3, which neither reports on a new connection nor reads a grant.
+    id: Option<sql::ClientConnection>,
     /// The newest cluster version whose messages the client can read.
     understood: ClusterVersion,
     layouts: LayoutReceiver,
@@ -172,6 +184,7 @@ impl ClientConnection {
         Self {
             app,
             principal,
+            id: None,
             understood: ClusterVersion::NEWEST,
             layouts,
             service: Service::default(),
@@ -188,7 +201,7 @@ impl ClientConnection {
     }
 
     async fn run<R: AsyncRead + Unpin>(
-        mut self,
+        &mut self,
         mut incoming: MessageReader<MeteredReader<R>, ToServer>,
         mut writer: impl AsyncWrite + Unpin,
         mut stop_rx: watch::Receiver<bool>,
@@ -266,10 +279,10 @@ impl ClientConnection {
                     incoming.stream_mut().end_message(leftover);
                     if let Some((id, request, memory)) = self.handle_frame(&frame?)? {
                         let (app, listener) = (self.app.clone(), self.progress.listener(id));
-                        let principal = self.principal.clone();
+                        let (principal, connection) = (self.principal.clone(), self.id);
                         in_flight.push(async move {
                             let _memory = memory;
-                            (id, app.sql(&principal, request, listener).await)
+                            (id, app.sql_from((&principal, connection), request, listener).await)
                         });
                     }
                 }
@@ -293,6 +306,16 @@ impl ClientConnection {
                 }
             }
         }
+    }
+
+    /// Lets other writers have the locks that the client has left behind.
+    async fn report_disconnection(&self) {
+        let reports = self.service.disconnections().map(|request| {
+            let mut request = Work::request(request, self.principal.caller().cloned());
+            request.transaction.connection = self.id;
+            self.app.handle.sql_with_progress(request, || true)
+        });
+        futures_util::future::join_all(reports).await;
     }
 
     fn queue_response(&mut self, id: u64, response: Response) -> Result<(), ConnectionError> {

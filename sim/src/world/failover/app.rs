@@ -142,7 +142,7 @@ impl World {
         if !is_final_write && let Some(failover) = &mut self.failover {
             let app = &failover.apps[app_index];
             let transfers = app.plan.workload == AppWorkload::Bank && !app.lacks_table;
-            if transfers && failover.rng.one_in(4) {
+            if transfers && (failover.plan.never_fails_from.is_some() || failover.rng.one_in(4)) {
                 return self.begin_app_transfer(app_index);
             }
         }

@@ -14,8 +14,8 @@ use quorate_node::Index;
 use quorate_node::client::{Input, TicketId};
 use quorate_node::connection::{Connection, ConnectionError};
 use quorate_node::sql::{
-    Loss, Op, Position, Reply, RequestError, Response, Rows, ShardId, Statement, Statements,
-    TransactionId,
+    Loss, Op, Position, Reply, RequestError, Response, Rows, Statement, Statements, TransactionId,
+    TransactionMode,
 };
 
 use super::World;
@@ -72,8 +72,15 @@ impl World {
     pub(super) fn begin_app_transfer(&mut self, app_index: usize) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let (accounts, amount) = draw_transfer(&mut failover.rng);
-        let (key, mode) = (failover.unique(), call::draw_mode(&mut failover.rng));
-        let (stage, begin) = match failover.rng.one_in(4) {
+        let never_fails = failover.plan.never_fails_from.is_some();
+        let (key, mode) = match never_fails {
+            true => (
+                failover.unique(),
+                failover.rng.pick(&[TransactionMode::Deferred, TransactionMode::Immediate]),
+            ),
+            false => (failover.unique(), call::draw_mode(&mut failover.rng)),
+        };
+        let (stage, begin) = match !never_fails && failover.rng.one_in(4) {
             true => (Stage::Audit(AUDIT_READS), vec![Statement::new("BEGIN READONLY")]),
             false => (Stage::Begin, call::begin(mode)),
         };
@@ -196,7 +203,6 @@ impl World {
             }
             _ => {}
         }
-        transfer.transcript.record_predecessors(response);
         transfer.call.responses.push(response.clone());
         self.continue_app_transfer(app_index, *transfer)
     }
@@ -210,6 +216,10 @@ impl World {
         result: &Result<Vec<Rows>, ConnectionError>,
     ) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
+        let is_judged = failover.plan.never_fails_from.is_some_and(|from| self.now >= from);
+        ensure(!is_judged || result.is_ok(), "transaction-noticed-failover", || {
+            format!("client {app_index} gets {result:?} in {transfer:?}")
+        })?;
         let balances: Vec<i64> = result.iter().flatten().filter_map(first_integer).collect();
         if let (
             Stage::Audit(0..AUDIT_READS) | Stage::Read | Stage::Write | Stage::AddKey,
@@ -234,17 +244,7 @@ impl World {
             (Stage::RepeatedCommit, Err(error)) if call::denies_commit(error) => {
                 return self.record_failed_transfer(app_index, &transfer, error);
             }
-            (Stage::Audit(0), Ok(_)) => {
-                if let Some(ShardId { cluster, log, .. }) = transfer.transaction.map(|id| id.shard)
-                {
-                    self.checks.check_transcript(
-                        (cluster, log),
-                        &transfer.transcript,
-                        Ending::Other,
-                    )?;
-                }
-                (Stage::Rollback, call::end(false))
-            }
+            (Stage::Audit(0), Ok(_)) => (Stage::Rollback, call::end(false)),
             (Stage::Audit(left), Ok(_)) => {
                 // A read-only transaction takes one statement at a time.
                 let read = read_balances(transfer.accounts).swap_remove(usize::from(left % 2));
@@ -254,7 +254,7 @@ impl World {
             (Stage::Begin, Ok(_)) => (Stage::Read, read_balances(transfer.accounts)),
             (Stage::Read, Ok(_)) if balances.len() == transfer.accounts.len() => {
                 let mut writes = write_balances(transfer.accounts, &balances, transfer.amount);
-                if failover.rng.one_in(2) {
+                if is_judged || failover.rng.one_in(2) {
                     writes.extend([random(), generate(transfer.key)]);
                 }
                 (Stage::Write, writes)
@@ -274,8 +274,8 @@ impl World {
             | (Stage::Commit, Err(error @ ConnectionError::LostAtCommit(_))) => {
                 return self.record_failed_transfer(app_index, &transfer, error);
             }
-            (Stage::Commit | Stage::RepeatedCommit | Stage::Rollback, _)
-            | (Stage::AddKey, Ok(_)) => return Ok(()),
+            (Stage::Rollback, _) => return self.check_uncommitted_transfer(&transfer),
+            (Stage::Commit | Stage::RepeatedCommit, _) | (Stage::AddKey, Ok(_)) => return Ok(()),
             (Stage::Read | Stage::Write | Stage::AddKey, Err(error)) => {
                 let vanishes = failover.rng.one_in(2);
                 call::check_failed_connection(&connection)?;
@@ -330,6 +330,16 @@ impl World {
         self.checks.check_transcript(shard, &transfer.transcript, Ending::Committed(position))
     }
 
+    /// Checks that a transaction that has not committed has seen only committed changes.
+    fn check_uncommitted_transfer(&self, transfer: &Transfer) -> CheckResult {
+        let Some(TransactionId { shard, .. }) = transfer.transaction else { return Ok(()) };
+        self.checks.check_transcript(
+            (shard.cluster, shard.log),
+            &transfer.transcript,
+            Ending::Other,
+        )
+    }
+
     /// Records that a transfer will never be committed, so its key must stay absent.
     fn record_failed_transfer(
         &mut self,
@@ -343,6 +353,7 @@ impl World {
                 failover.apps[app_index].lacks_table |= sql.message.starts_with("no such table");
             }
         }
+        self.check_uncommitted_transfer(transfer)?;
         self.checks.check_key_absent(transfer.key)
     }
 }

@@ -8,7 +8,7 @@ use quorate_node::client::{
     ToServer, greeting,
 };
 use quorate_node::engine::Work;
-use quorate_node::sql::{Op, Reply, RequestError, Response, ShardId};
+use quorate_node::sql::{ClientConnection, Op, Reply, Request, RequestError, Response, ShardId};
 use quorate_node::transfer::CopyReport;
 use quorate_node::{CommandId, Input, LogId, NodeId};
 
@@ -149,26 +149,7 @@ impl World {
                 }
             }
             Ok(ServiceAction::Execute(id, request)) => {
-                let Some(failover) = &mut self.failover else { return Ok(()) };
-                let command = FIRST_COMMAND_ID + failover.next();
-                let process = ProcessId { host, boot: self.hosts[host].boot };
-                let (op, fresh) = (request.op.clone(), self.fresh_read(host, &request));
-                let Some(failover) = &mut self.failover else { return Ok(()) };
-                let pending = ServerRequest { process, connection: conn, id, op, fresh };
-                failover.pending.insert(command, pending);
-                ensure(failover.pending.len() <= PENDING_MAX, "queue-unbounded", || {
-                    format!("{} client requests are pending at the nodes", failover.pending.len())
-                })?;
-                self.counts.add(Count::Requests);
-                trace_host!(
-                    self,
-                    host,
-                    Requests,
-                    "host {host} receives request {command} on connection {conn}: {:?}",
-                    request.op
-                );
-                let caller = Some(intruder::user("application".to_owned()));
-                return self.deliver_sql(host, CommandId(command), Work::request(request, caller));
+                return self.execute_client_request((host, conn), id, request);
             }
             Err(error) => {
                 let detail = format!("host {host}, connection {conn}: {error}");
@@ -176,6 +157,35 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    fn execute_client_request(
+        &mut self,
+        (host, conn): (usize, u64),
+        id: u64,
+        request: Request,
+    ) -> CheckResult {
+        let Some(failover) = &mut self.failover else { return Ok(()) };
+        let command = FIRST_COMMAND_ID + failover.next();
+        let process = ProcessId { host, boot: self.hosts[host].boot };
+        let (op, fresh) = (request.op.clone(), self.fresh_read(host, &request));
+        let Some(failover) = &mut self.failover else { return Ok(()) };
+        let pending = ServerRequest { process, connection: conn, id, op, fresh };
+        failover.pending.insert(command, pending);
+        ensure(failover.pending.len() <= PENDING_MAX, "queue-unbounded", || {
+            format!("{} client requests are pending at the nodes", failover.pending.len())
+        })?;
+        self.counts.add(Count::Requests);
+        trace_host!(
+            self,
+            host,
+            Requests,
+            "host {host} receives request {command} on connection {conn}: {:?}",
+            request.op
+        );
+        let mut request = Work::request(request, Some(intruder::user("application".to_owned())));
+        request.transaction.connection = Some(ClientConnection(conn));
+        self.deliver_sql(host, CommandId(command), request)
     }
 
     /// Passes a node's progress report on to the failover client.
@@ -346,13 +356,13 @@ impl World {
     }
 
     /// Handles a host noticing that a connection has closed. It cancels the requests that begin
-    /// transactions.
+    /// transactions, and tells their owners.
     pub(super) fn on_closed_at_host(&mut self, conn: u64) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let Some(connection) = failover.connections.get_mut(&conn) else { return Ok(()) };
         connection.host_open = false;
         let (host, app, id) = (connection.host, connection.app, connection.id);
-        failover.servers[host].services.remove(&conn);
+        let service = failover.servers[host].services.remove(&conn);
         failover.servers[host].inbox.retain(|(queued, _)| *queued != conn);
         if !failover.apps[app].connections.contains_key(&id) {
             failover.connections.remove(&conn);
@@ -365,6 +375,11 @@ impl World {
         for id in Vec::from_iter(begins.map(|(command, _)| CommandId(*command))) {
             if self.hosts[host].is_up() && !self.hosts[host].paused {
                 self.deliver(host, Input::CancelSql { id }, false)?;
+            }
+        }
+        for request in service.iter().flat_map(Service::disconnections) {
+            if self.hosts[host].is_up() && !self.hosts[host].paused {
+                self.execute_client_request((host, conn), 0, request)?;
             }
         }
         Ok(())

@@ -240,8 +240,8 @@ mod tests {
     #[test]
     fn batch_takes_the_kind_of_its_non_routine_message() {
         let message = |kind| (LogId(1), Message { term: Term(3), body: kind });
-        let heartbeat = Body::Heartbeat { commit: Index(4), round: 1 };
-        let vote = Body::VoteReply { granted: true, silence_ms: None };
+        let heartbeat = Body::Heartbeat { commit: Index(4), round: 1, has_locks: false };
+        let vote = Body::VoteReply { granted: true, silence_ms: None, has_locks: false };
         assert_eq!(
             summarize_batch(&[message(heartbeat.clone()), message(heartbeat.clone())]).kind,
             20

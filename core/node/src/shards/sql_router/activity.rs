@@ -180,6 +180,7 @@ impl SqlRouter {
                         | Op::Rollback(_)
                         | Op::Abandon(_)
                         | Op::KeepAlive(_)
+                        | Op::Disconnected
                         | Op::Spool(_)
                 )
         };

@@ -1,6 +1,7 @@
 //! Tests of how requests reach the owner of their shard, and of what happens if they cannot.
 
 use quorate_raft::ids::{ConfigVersion, LogId, NodeId, Term};
+use quorate_raft::marks::reaches;
 
 use super::super::*;
 use super::world::*;
@@ -283,4 +284,18 @@ fn rejection_is_final_although_some_servers_must_not_be_asked() {
     let write = world.write(1, 60_000);
     world.deliver_and_run_for(10_000);
     assert_eq!(world.results[&write], Err(RequestError::Unauthenticated("revoked".to_owned())));
+}
+
+#[test]
+fn idle_holder_of_the_lock_is_replayed_as_soon_as_there_is_a_new_owner() {
+    reaches!(IdleTransactionReplayed);
+    let mut world = World::of(3);
+    let txn = super::transactions::begin(&mut world);
+    world.request_ok(world.step(txn), 1);
+    elect(&mut world, 2);
+    announce(&mut world, &[1, 2, 3]);
+    world.deliver_and_run_for(50);
+    assert!(world.open.as_ref().is_some_and(|(id, keys)| *id != txn && *keys == [1]));
+    world.request_ok(world.commit(txn), 0);
+    assert_eq!(world.keys, [(1, 1)].into());
 }

@@ -307,25 +307,6 @@ fn rollback_ends_the_replayed_transaction() {
     assert_eq!(world.open, None);
 }
 
-#[test]
-fn new_transaction_gives_way_to_a_replay() {
-    let (mut world, txn) = interrupted();
-    let other = world.request(world.begin(), 0, 10_000);
-    world.deliver_and_run_for(100);
-    assert!(!world.results.contains_key(&other));
-    world.request_ok(world.commit(txn), 0);
-    world.run_for(100);
-    assert!(world.succeeded(other), "{:?}", world.results);
-}
-
-#[test]
-fn new_transaction_does_not_wait_for_an_abandoned_one() {
-    let (mut world, _) = interrupted();
-    let other = world.request(world.begin(), 0, 10_000);
-    world.deliver_and_run_for(2000);
-    assert!(world.succeeded(other), "{:?}", world.results);
-}
-
 /// A snapshot that has been read twice and then lost its holder.
 fn interrupted_snapshot() -> (World, TransactionId) {
     let mut world = World::of(3);
@@ -375,4 +356,20 @@ fn timeout_distinguishes_a_slow_request_from_a_silent_server() {
         let error = world.results[&read].clone().expect_err("it timed out").to_string();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn replay_at_the_same_owner_keeps_the_lock() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    let step = world.request(world.step(txn), 1, 5000);
+    world.deliver_to_server();
+    world.close_all();
+    for _ in 0..1000 {
+        while world.deliver_to_server() || world.deliver_to_client() {
+            assert!(world.open.is_some(), "another writer could take the lock");
+        }
+        world.tick(1);
+    }
+    assert!(world.succeeded(step), "{:?}", world.results);
 }

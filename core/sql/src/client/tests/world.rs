@@ -10,7 +10,7 @@ use quorate_raft::shards::CopyStatus;
 
 use super::super::*;
 use crate::{
-    Applied, Consistency, Digest, Failover, Home, IdempotencyKey, Loss, Op, Origin, Outcome,
+    Applied, Consistency, Digest, Failover, Grant, Home, IdempotencyKey, Loss, Op, Origin, Outcome,
     Position, Reply, Request, RequestError, Response, Resume, Rows, ServerProcess, SessionId,
     ShardId, SqlError, SqlErrorKind, Statement, Statements, StepCount, TransactionId,
     TransactionKey, TransactionMode, UserId, Value,
@@ -444,7 +444,9 @@ impl World {
             reply,
             Reply::Failed(RequestError::UnknownDatabase { .. } | RequestError::Denied(_))
         );
-        let response = Response { shard: (!no_shard).then_some(self.shard()), ..reply.into() };
+        let grant = self.open.as_ref().map(|(id, _)| Grant { term: self.term, number: id.number });
+        let shard = (!no_shard).then_some(self.shard());
+        let response = Response { shard, grant, ..reply.into() };
         self.to_client.push_back((id, ToClient::Reply { id: wire_id, response }));
         true
     }
@@ -501,7 +503,7 @@ impl World {
                 self.snapshots.remove(&txn);
                 Reply::EMPTY
             }
-            Op::KeepAlive(_) => Reply::EMPTY,
+            Op::KeepAlive(_) | Op::Disconnected => Reply::EMPTY,
             Op::Abandon(key) => {
                 self.abandoned.insert(key);
                 self.open.take_if(|_| self.open_key == Some(key));

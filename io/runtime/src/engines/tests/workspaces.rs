@@ -26,12 +26,10 @@ impl Concurrent {
     fn run(&mut self, fixture: &mut Fixture, sql: &str) -> (u64, Vec<Vec<Value>>) {
         let (limits, is_writer) = (SqlLimits::default(), self.is_writer);
         let options = Box::new(PrivateOptions {
-            transaction: self.key.0,
             limits,
             may_write: true,
             is_writer,
-            must_repeat: false,
-            has_predecessors: false,
+            ends: Vec::new(),
             inputs: None,
         });
         let transaction = transaction(&[sql]);

@@ -2,7 +2,7 @@
 
 use std::hash::Hash as _;
 
-use quorate_engine::{Fingerprint, Touched};
+use quorate_engine::{Fingerprint, TableEnd, Touched};
 use rusqlite::types::ValueRef;
 
 use super::Capture;
@@ -19,6 +19,11 @@ impl Capture {
         self.touched = Some(Touched::default());
     }
 
+    /// What has been recorded so far, in a workspace.
+    pub(crate) fn touched(&mut self) -> Option<&mut Touched> {
+        self.touched.as_mut()
+    }
+
     /// The writes recorded since the last call.
     pub(crate) fn take_touched(&mut self) -> Touched {
         self.touched.as_mut().map(std::mem::take).unwrap_or_default()
@@ -26,7 +31,8 @@ impl Capture {
 
     pub(super) fn note_touched(&mut self, row: &RowChange<'_>, table: &TableInfo) {
         let Some(touched) = &mut self.touched else { return };
-        let is_generated = row.change == ChangeKind::Insert && take_new_rowid();
+        let is_insert = row.change == ChangeKind::Insert && table.rowid.is_some();
+        let generated = if is_insert { take_new_rowid(row.new_rowid) } else { None };
         let is_virtual = |name: &str| self.virtual_tables.iter().any(|it| it == name);
         let shadow = row.table.rsplit_once('_').filter(|(owner, _)| is_virtual(owner));
         // All writers change the same rows of the other shadow tables, and no client sees those.
@@ -34,17 +40,24 @@ impl Capture {
             return;
         }
         let name = shadow.map_or(row.table, |(owner, _)| owner);
-        if row.change != ChangeKind::Update && table.rowid.is_some() {
-            touched.move_end(name);
+        let keeps_rowid = row.change == ChangeKind::Update && row.old_rowid == row.new_rowid;
+        match generated {
+            // After the largest rowid, SQLite chooses at random.
+            Some(new) if shadow.is_none() && new.rowid < i64::MAX => {
+                let key = Fingerprint::end_of(name);
+                touched.append(TableEnd { key, table: new.root, last: new.rowid });
+            }
+            _ if table.rowid.is_none() || keeps_rowid => {}
+            _ => touched.move_end(name),
         }
         let key = || fingerprint(row, table).into_iter();
         match row.change {
             ChangeKind::Insert if !row.is_direct() => {}
-            ChangeKind::Insert if is_generated => touched.take_end(name),
+            ChangeKind::Insert if generated.is_some() => touched.take_end(name),
             _ if shadow.is_some() => {}
             ChangeKind::Insert => key().for_each(|key| touched.insert_row(key)),
             ChangeKind::Update | ChangeKind::Delete => {
-                key().for_each(|key| touched.change_row(key))
+                touched.change_row(key().next().unwrap_or(Fingerprint::ANYTHING))
             }
         }
     }

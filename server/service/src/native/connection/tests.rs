@@ -50,7 +50,7 @@ fn connection() -> (ClientConnection, impl Sized) {
 
 #[tokio::test]
 async fn response_is_flushed_completely() {
-    let (connection, _guards) = connection();
+    let (mut connection, _guards) = connection();
     let (_stop_tx, stop_rx) = watch::channel(false);
     let (server_end, mut requests) = tokio::io::duplex(1024);
     // The pipe is smaller than one response.
