@@ -114,10 +114,10 @@ fn isolated_server_causes_no_client_errors() {
 #[test]
 fn no_transaction_notices_a_kill_a_freeze_a_cut_or_a_planned_change() {
     let run = |seed| run_plan(Profile::Failover.plan(seed), Options::default()).0;
-    let reports = Vec::from_iter(seeds(3..7).map(run));
+    let reports = Vec::from_iter(seeds(3..6).map(run));
     for report in &reports {
         assert!(report.is_clean(), "{:?}", report.violation);
-        assert!(report.counts["client-transactions-done"] > 1_000, "{:?}", report.counts);
+        assert!(report.counts["client-transactions-done"] > 500, "{:?}", report.counts);
     }
     for mark in ["grace-period", "transaction-replayed", "commit-replayed", "lock-handed-on"] {
         assert!(

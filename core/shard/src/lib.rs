@@ -1474,9 +1474,12 @@ impl Shard {
     }
 
     fn transfer_ownership_if_needed(&mut self) {
-        let Self { raft, env, copy, writer, transactions, handover, .. } = self;
+        let Self { raft, env, copy, writer, transactions, handover, grace, .. } = self;
         let was_pending = handover.is_transfer_pending();
-        let is_busy = |since| delays_handover((raft, env, copy), writer, transactions, since);
+        let is_busy = |since| {
+            grace.is_running(env.now)
+                || delays_handover((raft, env, copy), writer, transactions, since)
+        };
         match handover.due_transfer(raft, env, copy, is_busy) {
             Some(transferee) => self.start_transfer(transferee),
             None if was_pending != self.handover.is_transfer_pending() => self.drive_transactions(),

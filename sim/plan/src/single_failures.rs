@@ -12,16 +12,17 @@ use crate::random::{RngStream, SimRng};
 
 const HOSTS: usize = 3;
 /// By this time the tables exist.
-const JUDGED_FROM_MS: u64 = 8_000;
+const JUDGED_FROM_MS: u64 = 6_000;
 /// A failure lasts for up to 4 s, and the cluster has recovered before the next one.
 const INTERVAL_MS: u64 = 11_000;
-const FAILURES: u64 = 4;
+/// The tables grow, so longer runs check fewer failures per second of CPU.
+const FAILURES: u64 = 2;
 
 impl Plan {
     /// Generates such a plan for `seed`.
     pub(super) fn single_failures(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Contention);
-        let duration_ms = JUDGED_FROM_MS + FAILURES * INTERVAL_MS;
+        let duration_ms = JUDGED_FROM_MS + FAILURES * INTERVAL_MS - INTERVAL_MS / 2;
         let mut plan = Self::fault_free(seed, HOSTS, duration_ms).with_database();
         plan.databases.iter_mut().for_each(|databases| databases.clients.clear());
         let mut failover = FailoverPlan::fault_free(HOSTS);

@@ -40,6 +40,11 @@ impl Grace {
         if self.is_pending { Time(u64::MAX) } else { self.end }
     }
 
+    /// Whether it has begun and not ended. Another owner would not know for how long it has to last.
+    pub(crate) fn is_running(&self, now: Time) -> bool {
+        now < self.end
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.notice_end
     }
@@ -72,7 +77,11 @@ impl Grace {
         raft: &mut Raft,
         request: &ShardRequest,
     ) -> bool {
-        let may_lock = matches!(request.op, Op::Begin(..) | Op::Resume(_) | Op::Step(..));
+        let may_lock = match request.op {
+            // It is left to the next owner, which need not wait for it.
+            Op::Begin(..) => !raft.is_transferring(),
+            _ => matches!(request.op, Op::Resume(_) | Op::Step(..)),
+        };
         if !may_lock || request.op.is_read_only() || request.transaction.connection.is_none() {
             return false;
         }

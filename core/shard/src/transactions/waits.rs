@@ -119,7 +119,13 @@ impl Transactions {
         }
         let is_refused = |waiter: &Waiter| {
             let is_lazy = waiter.needs.is_empty() && gate.admits_transactions;
-            waiter.writes() || waiter.transaction().is_none() && !is_lazy
+            // Without a lease, this owner may have been replaced. A reader that went ahead would then
+            // miss its turn at the next one.
+            let is_reader = |id| self.open.get(&id).is_some_and(|open| !open.is_firm());
+            match waiter.transaction() {
+                Some(id) => waiter.writes() && (cx.now < cx.raft.lease_end() || !is_reader(id)),
+                None => !is_lazy,
+            }
         };
         if let Some(error) = &gate.refusal
             && let Some(waiter) = self.locks.withdraw(is_refused)

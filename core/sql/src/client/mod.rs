@@ -69,6 +69,8 @@ const DOUBLINGS_MAX: u32 = 20;
 pub struct ClientUsage {
     /// Pending requests; at most [`ClientConfig::requests_max`].
     pub requests: usize,
+    /// Those of them that replay an idle transaction. The application has made the others.
+    pub reclaims: usize,
     /// Messages that await a response; at most twice the request limit.
     pub in_flight: usize,
     /// Pending requests that will be sent as soon as a server is available.

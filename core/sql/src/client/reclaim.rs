@@ -12,7 +12,7 @@ use rand_core::Rng as _;
 
 use super::Client;
 use super::api::TicketId;
-use super::pending::PendingRequest;
+use super::pending::{InFlight, InFlightKind, PendingRequest};
 use crate::limits::LIVE_IDLE_TIMEOUT;
 use crate::{Op, Reply, Request, TransactionId, TransactionKey};
 
@@ -26,7 +26,7 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Reclaims {
     /// With the id by which the application knows the transaction.
-    pending: Vec<(TicketId, TransactionId)>,
+    pub(super) pending: Vec<(TicketId, TransactionId)>,
     count: u64,
     /// Whether an open transaction may belong to a former owner.
     pub(super) is_due: bool,
@@ -41,6 +41,7 @@ impl Client {
             return;
         }
         let idle_max = if self.config.keeps_alive { LIVE_IDLE_TIMEOUT } else { IDLE_MAX };
+        let mut interrupted = Vec::new();
         for (id, open) in self.replays.lock_holders() {
             let shard = self.layout.shard(&open.shard.0, open.shard.1.as_deref());
             let term = shard.filter(|shard| shard.log == id.shard.log).map(|shard| shard.term);
@@ -54,6 +55,7 @@ impl Client {
             // Its request may still get an answer from the former owner.
             self.reclaims.is_due |= is_busy;
             if is_busy {
+                interrupted.extend(open.pending);
                 continue;
             }
             let Ok(resume) = open.resume(|| TransactionKey(self.rng.next_u64())) else { continue };
@@ -65,6 +67,19 @@ impl Client {
             let request = Request::to(&open.shard, Op::Resume(Arc::new(resume)), TIMEOUT);
             self.requests.enqueue(ticket, PendingRequest::new(request, self.now + TIMEOUT));
         }
+        self.give_up_steps(&interrupted);
+    }
+
+    /// Stops waiting for those of these requests that are steps. A server that is cut off takes too long to
+    /// report their loss. Test: `step_at_a_former_owner_is_replayed_without_its_answer`.
+    fn give_up_steps(&mut self, tickets: &[TicketId]) {
+        let pending = &self.requests.pending;
+        let is_step =
+            |ticket| pending.get(ticket).is_some_and(|it| matches!(it.request.op, Op::Step(..)));
+        let steps = Vec::from_iter(tickets.iter().filter(|ticket| is_step(*ticket)));
+        let is_lost = |_: &u64, sent: &mut InFlight| matches!(&sent.kind, InFlightKind::Request(ticket) if steps.contains(&ticket));
+        let lost = self.requests.in_flight.extract_if(.., is_lost).collect();
+        self.retry_unanswered(lost, None);
     }
 
     /// Whether the application's request waits for such a replay of its transaction.

@@ -772,6 +772,7 @@ impl Client {
     pub fn usage(&self) -> ClientUsage {
         ClientUsage {
             requests: self.requests.pending.len(),
+            reclaims: self.reclaims.pending.len(),
             in_flight: self.requests.in_flight.len(),
             ready: self.requests.ready.len(),
             connections: self.servers.connections.len(),

@@ -371,7 +371,7 @@ impl World {
             ("bytes in journals", usage.journal_bytes, 16 * REPLAY_BYTES_MAX),
         ];
         match bounds.iter().find(|(_, length, bound)| length > bound) {
-            None if app.pending.len() == usage.requests => Ok(()),
+            None if app.pending.len() + usage.reclaims == usage.requests => Ok(()),
             None => {
                 let detail = format!(
                     "client {app_index} tracks {} requests, but its application is waiting for {}",

@@ -39,6 +39,8 @@ pub(super) struct HostConnections {
     services: BTreeMap<u64, Service>,
     /// Messages, and new connections (`None`), that arrived while the process was paused.
     inbox: Vec<(u64, Option<ToServer>)>,
+    /// The connections that closed meanwhile.
+    closed: Vec<(u64, Option<Service>)>,
     /// The layout last pushed to clients.
     last_layout: Option<Layout>,
     /// Whether the layout may have changed since it was last pushed.
@@ -338,7 +340,7 @@ impl World {
                 Some(message) => self.serve_client_message(host, conn, message)?,
             }
         }
-        Ok(())
+        self.notice_closed_connections(host)
     }
 
     /// Closes all client connections of a process that has stopped.
@@ -355,8 +357,7 @@ impl World {
         }
     }
 
-    /// Handles a host noticing that a connection has closed. It cancels the requests that begin
-    /// transactions, and tells their owners.
+    /// Handles the end of a connection that arrives at a host.
     pub(super) fn on_closed_at_host(&mut self, conn: u64) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let Some(connection) = failover.connections.get_mut(&conn) else { return Ok(()) };
@@ -367,19 +368,31 @@ impl World {
         if !failover.apps[app].connections.contains_key(&id) {
             failover.connections.remove(&conn);
         }
+        failover.servers[host].closed.push((conn, service));
+        self.notice_closed_connections(host)
+    }
+
+    /// Lets a running process cancel the requests of closed connections that begin transactions, and tell
+    /// their owners.
+    fn notice_closed_connections(&mut self, host: usize) -> CheckResult {
         let process = ProcessId { host, boot: self.hosts[host].boot };
-        let begins = failover.pending.iter().filter(|(_, request)| {
-            (request.process, request.connection) == (process, conn)
-                && request.op.begins().is_some()
-        });
-        for id in Vec::from_iter(begins.map(|(command, _)| CommandId(*command))) {
-            if self.hosts[host].is_up() && !self.hosts[host].paused {
-                self.deliver(host, Input::CancelSql { id }, false)?;
+        while !self.hosts[host].paused
+            && let Some(failover) = &mut self.failover
+            && let Some((conn, service)) = failover.servers[host].closed.pop()
+        {
+            let begins = failover.pending.iter().filter(|(_, request)| {
+                (request.process, request.connection) == (process, conn)
+                    && request.op.begins().is_some()
+            });
+            for id in Vec::from_iter(begins.map(|(command, _)| CommandId(*command))) {
+                if self.is_alive(process) {
+                    self.deliver(host, Input::CancelSql { id }, false)?;
+                }
             }
-        }
-        for request in service.iter().flat_map(Service::disconnections) {
-            if self.hosts[host].is_up() && !self.hosts[host].paused {
-                self.execute_client_request((host, conn), 0, request)?;
+            for request in service.iter().flat_map(Service::disconnections) {
+                if self.is_alive(process) {
+                    self.execute_client_request((host, conn), 0, request)?;
+                }
             }
         }
         Ok(())

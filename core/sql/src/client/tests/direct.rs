@@ -299,3 +299,16 @@ fn idle_holder_of_the_lock_is_replayed_as_soon_as_there_is_a_new_owner() {
     world.request_ok(world.commit(txn), 0);
     assert_eq!(world.keys, [(1, 1)].into());
 }
+
+#[test]
+fn step_at_a_former_owner_is_replayed_without_its_answer() {
+    let mut world = World::of(3);
+    let txn = super::transactions::begin(&mut world);
+    world.request_ok(world.step(txn), 1);
+    let step = world.request(world.step(txn), 2, 5000);
+    world.to_servers.clear();
+    elect(&mut world, 2);
+    announce(&mut world, &[1, 2, 3]);
+    world.deliver_and_run_for(50);
+    assert!(world.succeeded(step), "{:?}", world.results);
+}
