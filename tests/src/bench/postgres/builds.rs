@@ -39,9 +39,9 @@ pub(crate) struct Options {
     /// Send the requests to a node that is not the owner
     #[arg(long)]
     non_owner: bool,
-    /// Begin transactions with the write lock, instead of concurrently
+    /// Begin transactions with `BEGIN CONCURRENT`
     #[arg(long, conflicts_with = "non_owner")]
-    lock: bool,
+    concurrent: bool,
     /// Turn the change feed on in the cluster of this build
     #[arg(long)]
     change_feed: bool,
@@ -61,7 +61,7 @@ impl Options {
             turns: 20,
             workloads,
             non_owner: false,
-            lock: false,
+            concurrent: false,
             change_feed: true,
             flags,
         }
@@ -170,7 +170,7 @@ fn measure_round(
     rustix::fs::sync();
     let variant = match options {
         Options { non_owner: true, .. } => Variant::NonOwner,
-        Options { lock: true, .. } => Variant::Locked,
+        Options { concurrent: true, .. } => Variant::Concurrent,
         _ => Variant::Owner,
     };
     let measure = |&workload: &Workload| {

@@ -31,8 +31,6 @@ pub(crate) fn run(options: &Options) {
         }
         let cluster = super::quorate::Cluster::start(lab, nodes, false);
         let (owner, follower) = (cluster.owner(), cluster.follower());
-        // Programs that were written for a file do not retry, so they keep the default.
-        owner.run_ok(&["db", "config", "bench", "--concurrent-transactions", "off", "--yes"]);
         let local = format!("local-reads = {}", directory(&follower.name));
         for (name, node, extra) in
             [("owner", owner, ""), ("follower", follower, ""), ("local", follower, &local)]

@@ -88,8 +88,8 @@ enum Variant {
     Postgres,
     /// Quorate at the shard's owner
     Owner,
-    /// Quorate at the owner, with transactions that hold the write lock
-    Locked,
+    /// Quorate at the owner, with `BEGIN CONCURRENT`
+    Concurrent,
     /// Quorate through another node
     NonOwner,
     /// Quorate through `quorate proxy`
@@ -107,7 +107,7 @@ impl Variant {
         match self {
             Self::Postgres => "PostgreSQL",
             Self::Owner => "Quorate, owner",
-            Self::Locked => "Quorate, owner, lock",
+            Self::Concurrent => "Quorate, concurrent",
             Self::NonOwner => "Quorate, non-owner",
             Self::Proxy => "Quorate, proxy",
             Self::PostgresDelayed => "PostgreSQL, 2 ms",
@@ -124,16 +124,11 @@ impl Variant {
         }
     }
 
-    /// Whether its interactive transactions are concurrent ones.
-    fn is_concurrent(self) -> bool {
-        matches!(self, Self::Owner | Self::NonOwner | Self::Proxy | Self::OwnerDelayed)
-    }
-
     /// Whether `workload` shows anything new about this variant.
     fn runs(self, workload: Workload) -> bool {
         match self {
             Self::Postgres | Self::Owner => true,
-            Self::Locked => workload.is_interactive(),
+            Self::Concurrent => workload.is_interactive(),
             _ => workload <= Workload::Interactive,
         }
     }
@@ -141,7 +136,7 @@ impl Variant {
     /// Variants with the same value are measured on the same servers.
     fn deployment(self) -> Self {
         match self {
-            Self::Locked | Self::NonOwner | Self::Proxy => Self::Owner,
+            Self::Concurrent | Self::NonOwner | Self::Proxy => Self::Owner,
             other => other,
         }
     }
@@ -152,7 +147,7 @@ impl Variant {
             Self::Postgres | Self::PostgresDelayed => {
                 Box::new(postgresql::Cluster::start(lab, delayed))
             }
-            Self::Owner | Self::Locked | Self::NonOwner | Self::Proxy | Self::OwnerDelayed => {
+            Self::Owner | Self::Concurrent | Self::NonOwner | Self::Proxy | Self::OwnerDelayed => {
                 Box::new(quorate::Cluster::start(lab, lab.nodes(3), delayed))
             }
             Self::Sqlite => Box::new(sqlite::Database::create(lab)),

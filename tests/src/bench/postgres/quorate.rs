@@ -1,4 +1,4 @@
-//! Three Quorate nodes with default settings, and a database with concurrent transactions.
+//! Three Quorate nodes with default settings.
 
 use std::net::SocketAddr;
 
@@ -36,7 +36,6 @@ impl<'a> Cluster<'a> {
         }
         let quorate = Quorate::start_with(lab, nodes);
         let owner = &quorate.nodes[quorate.leader()];
-        owner.run_ok(&["db", "config", "bench", "--concurrent-transactions", "on", "--yes"]);
         for sql in workload::sqlite_setup() {
             owner.execute("bench", &sql).expect("load the tables");
         }
@@ -77,7 +76,8 @@ impl<'a> Cluster<'a> {
             None => node.http().expect("the HTTP address"),
         };
         let servers = Vec::from_iter(nodes.iter().map(Node::id).chain(proxy.iter().map(Proxy::id)));
-        let begin = if variant == Variant::Locked { "BEGIN EXCLUSIVE" } else { "BEGIN IMMEDIATE" };
+        let begin =
+            if variant == Variant::Concurrent { "BEGIN CONCURRENT" } else { "BEGIN IMMEDIATE" };
         let measurement =
             hrana::run((&address, &node.admin_token()), (workload, begin), load, &servers);
         assert_eq!(self.quorate.leader(), owner, "the owner changed during the measurement");

@@ -77,7 +77,7 @@ impl Results {
         let rates = samples(|run| run.rate);
         let spread = (rates.count() > 1.0).then(|| (rates.max() - rates.min()) / rate * 100.0);
         let servers_us = samples(|run| run.servers_us).median();
-        let has_conflicts = workload.is_interactive() && variant.is_concurrent();
+        let has_conflicts = workload.is_interactive() && variant == Variant::Concurrent;
         let percent = |run: &Measurement| {
             100.0 * run.conflicts as f64 / (run.conflicts + run.acknowledged) as f64
         };

@@ -14,6 +14,7 @@ pub(crate) fn run(lab: &Lab) {
     for (variant, clients, seconds) in [
         (Variant::Owner, 16, 6),
         (Variant::Owner, 1, 1),
+        (Variant::Concurrent, 16, 1),
         (Variant::NonOwner, 16, 3),
         (Variant::Proxy, 16, 2),
     ] {
