@@ -108,6 +108,7 @@ mod tls;
 mod transaction_failover;
 mod transactions;
 mod transcripts;
+mod unnoticed_failover;
 mod upgrade;
 mod users;
 mod vacuum;

@@ -40,3 +40,11 @@ try:
 finally:
     os.kill(child, signal.SIGKILL)
 assert db.execute("SELECT * FROM t").fetchall() == [("running",), ("next",)]
+
+# A killed one loses it as soon as its connection closes, long before the idle limit.
+if (child := os.fork()) == 0:
+    held = connect().execute("BEGIN IMMEDIATE").execute("INSERT INTO t VALUES('killed')")
+    os.kill(os.getpid(), signal.SIGKILL)
+os.waitpid(child, 0)
+connect(timeout=IDLE_LOCK_TIMEOUT / 2).execute("INSERT INTO t VALUES('last')")
+assert db.execute("SELECT * FROM t").fetchall() == [("running",), ("next",), ("last",)]
