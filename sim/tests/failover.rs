@@ -119,7 +119,7 @@ fn no_transaction_notices_a_kill_a_freeze_a_cut_or_a_planned_change() {
         assert!(report.is_clean(), "{:?}", report.violation);
         assert!(report.counts["client-transactions-done"] > 500, "{:?}", report.counts);
     }
-    for mark in ["grace-period", "transaction-replayed", "commit-replayed", "lock-handed-on"] {
+    for mark in ["grace-period", "transaction-replayed", "lock-handed-on"] {
         assert!(
             reports.iter().any(|it| it.marks.get(mark).is_some_and(|count| *count > 0)),
             "{mark}"

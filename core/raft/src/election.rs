@@ -409,7 +409,7 @@ impl Raft {
         let may_lead = self.log.membership().is_voter(me) && self.first_lost().is_none();
         if self.leader == Some(from) && may_lead {
             self.record_predecessor(from);
-            self.lock_notice.on_leader_left();
+            self.lock_notice.on_transfer();
             self.campaign(now, true);
         }
     }

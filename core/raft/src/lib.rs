@@ -449,7 +449,7 @@ impl Raft {
             }
             Body::VoteReply { granted, silence_ms, has_locks } => {
                 if granted && !self.is_leader() {
-                    self.lock_notice.has_locks |= has_locks;
+                    self.lock_notice.on_vote(has_locks);
                     self.extend_lease_wait(now, silence_ms);
                 }
                 self.count_vote(now, from, granted);

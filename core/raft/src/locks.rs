@@ -11,19 +11,29 @@ use crate::time::Time;
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Default, Debug)]
 pub(super) struct LockNotice {
-    pub(super) has_locks: bool,
+    has_locks: bool,
     /// When it has last heard a heartbeat, unless that leader has since left for certain.
     heard: Option<Time>,
+    /// Whether that leader has asked this node to take over. No voter then knows better.
+    is_final: bool,
 }
 
 impl LockNotice {
     pub(super) fn on_heartbeat(&mut self, now: Time, has_locks: bool) {
-        *self = Self { has_locks, heard: Some(now) };
+        *self = Self { has_locks, heard: Some(now), is_final: false };
     }
 
-    /// Records that the leader has closed its link, or has asked this node to take over.
+    pub(super) fn on_vote(&mut self, has_locks: bool) {
+        self.has_locks |= has_locks && !self.is_final;
+    }
+
+    /// Records that the leader has closed its link.
     pub(super) fn on_leader_left(&mut self) {
         self.heard = None;
+    }
+
+    pub(super) fn on_transfer(&mut self) {
+        (self.heard, self.is_final) = (None, true);
     }
 }
 

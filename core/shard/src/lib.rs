@@ -1488,7 +1488,8 @@ impl Shard {
     }
 
     fn start_transfer(&mut self, to: NodeId) {
-        if !self.transactions.has_open() && !self.writer.has_started() {
+        // The transferee gets every appended commit.
+        if !self.transactions.has_open() {
             self.grace.withdraw_notice(self.env.now, &mut self.raft);
         }
         // If this fails, the replica keeps leading. When its node stops, the peers elect a leader.

@@ -392,3 +392,22 @@ fn closed_connection_frees_the_lock_unless_its_client_reports_on_another() {
         assert_eq!(db.rows()[0], (1, if frees { 11 } else { 12 }));
     }
 }
+
+#[test]
+fn planned_change_of_the_owner_needs_no_grace_period() {
+    let mut db = Clients::new();
+    let txn = db.begin_with(Immediate, &[from_connection(1, add(1, 1))]);
+    let config = db.world.config(db.at);
+    let set = ConfigCommand::SetOwner {
+        name: "demo".to_owned(),
+        id: config.databases["demo"].id,
+        shard: "main".to_owned(),
+        owner: Some(config.name_of(db.world.id(db.at))),
+    };
+    db.world.command(db.at, Command::Change(set));
+    db.world.run(MOMENT);
+    db.commit(txn);
+    let (at, log) = (db.at, db.log);
+    db.world.wait(SECOND, |world| world.leads(at, log));
+    assert_eq!(db.write(append(0)), Some(3));
+}
