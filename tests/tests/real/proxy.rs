@@ -187,14 +187,14 @@ fn transaction_is_replayed_after_owner_failure_unless_its_results_differ() {
     for id in [1_i64, 2] {
         let insert = format!("INSERT INTO t VALUES ({id}, 0, random()) RETURNING number");
         let read = "SELECT count(*) FROM t WHERE id = 21";
-        let response = request(&Value::Null, &["BEGIN", read, &insert]);
+        let response = request(&Value::Null, &["BEGIN CONCURRENT", read, &insert]);
         assert_eq!(codes(&response), ["ok", "ok", "ok"]);
         // Other streams do not see uncommitted rows.
         let other = request(&Value::Null, &[&format!("SELECT count(*) FROM t WHERE id = {id}")]);
         assert_eq!(other["results"][0]["response"]["result"]["rows"][0][0]["value"], "0");
         let owner = owner(&mut nodes);
         owner.kill();
-        // Another stream gets ahead of the replay. In the first round it changes what was read.
+        // Without the lock, another stream gets ahead of the replay. In the first round it changes what was read.
         let other = request(&Value::Null, &[&format!("INSERT INTO t VALUES ({}, 0, 0)", id + 20)]);
         assert_eq!(codes(&other), ["ok"], "{other}");
         acknowledged.insert(id + 20);

@@ -340,7 +340,10 @@ impl Transactions {
                 let (ends, rows) = (&touched.taken_ends, self.rows_of(id, private, step, withheld));
                 let keys =
                     ends.iter().copied().map(Key::End).chain(rows.iter().copied().map(Key::Row));
-                (self.missing_keys(id, keys.collect()), [&ends[..], &rows].concat())
+                // A row with a generated id has no key, but may collide in a unique index.
+                // Test: `upserts_of_a_new_key_do_not_collide`.
+                let searched = if ends.is_empty() { &[][..] } else { &touched.depends_on };
+                (self.missing_keys(id, keys.collect()), [ends, searched, &rows].concat())
             }
             false => (self.lock_if_wanted(private), Vec::new()),
         };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_tests::{Process, await_copies_online, eventually};
+use rustix::process::Signal;
 
 use super::Site;
 use crate::continuous_backup::owner;
@@ -41,8 +42,11 @@ fn java_pool_works_after_twenty_failovers() {
             site.lab.path(&format!("ready-{round}")).metadata().map_err(|it| it.to_string())
         });
         let owner = owner(&site.nodes);
+        // A running program would replay its transaction before the other insert.
+        java.signal(Signal::STOP);
         site.nodes[owner].kill();
         site.nodes[(owner + 1) % 3].run_ok(&["sql", "demo", "INSERT INTO t(a) VALUES('other')"]);
+        java.signal(Signal::CONT);
         let _ = site.lab.file(&format!("go-{round}"), "");
         site.nodes[owner].start();
         site.lab.await_cluster(&site.nodes);
