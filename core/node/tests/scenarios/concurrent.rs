@@ -581,3 +581,16 @@ fn holder_of_the_lock_stays_open_if_its_commit_finds_no_quorum() {
     assert!(matches!(reply, Reply::Failed(RequestError::NoQuorum { .. })), "{reply:?}");
     assert_eq!((db.lock_holder(), db.rows()), (Some(txn), vec![(1, 1), (2, 1)]));
 }
+
+#[test]
+fn workspace_is_closed_on_time_although_its_result_was_withheld() {
+    let mut db = Clients::new();
+    let (holder, waiter) = (db.begin_with(Concurrent, &[bump(1)]), db.begin(Concurrent));
+    let step = db.send_step(waiter, bump(1));
+    assert!(db.waits(step, writer_patience() * 3 / 4));
+    db.roll_back(holder);
+    assert_eq!((db.answer(step), db.workspaces()), (Ok(Some(2)), 1));
+    db.world.run(writer_patience() / 2);
+    assert_eq!(db.workspaces(), 0);
+    db.commit(waiter);
+}

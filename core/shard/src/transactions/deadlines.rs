@@ -168,6 +168,7 @@ impl Transactions {
 
 /// When an unused workspace with changes is closed, so that it takes no memory and pins no WAL.
 fn workspace_expiry(cx: &TransactionContext, open: &Open) -> Option<Time> {
-    let is_unused = open.private()?.workspace.is_some() && open.phase() != Some(Phase::Executing);
-    (is_unused && open.has_changes()).then(|| open.idle_since + cx.limits.writer_patience())
+    let private = open.private()?;
+    let is_unused = private.workspace.is_some() && open.phase() != Some(Phase::Executing);
+    (is_unused && open.has_changes()).then(|| private.ran_at + cx.limits.writer_patience())
 }

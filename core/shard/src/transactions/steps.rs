@@ -19,6 +19,7 @@ use quorate_engine::{
 };
 use quorate_raft::ids::Index;
 use quorate_raft::marks::sometimes;
+use quorate_raft::time::Time;
 use quorate_sql::{
     Consistency, Failover, Journal, JournalStep, Loss, Position, RequestError, SqlError, Statement,
     StatementKind, Statements, TransactionId, Value,
@@ -50,6 +51,8 @@ pub(super) struct Private {
     /// The entry that its snapshot must have.
     pub needed: Index,
     pub workspace: Option<SnapshotKey>,
+    /// When a step has last run there. The result may have been withheld for long.
+    pub ran_at: Time,
     /// The [rowids](PrivateOptions::ends) that its last step has continued from.
     ends: Vec<TableEnd>,
     /// Whether its client has the result of a step that uses data.
@@ -282,6 +285,7 @@ impl Transactions {
         self.workspaces.insert(key);
         let holds_lock = self.holds_lock(id);
         let Some(private) = self.private_mut(id) else { return };
+        private.ran_at = cx.now;
         let error = match result {
             _ if private.is_incomplete && private.at != Some(at) => SqlError::unrecorded_conflict(),
             // The writer has higher limits, and its results do not have to repeat.
@@ -341,7 +345,6 @@ impl Transactions {
                 let keys =
                     ends.iter().copied().map(Key::End).chain(rows.iter().copied().map(Key::Row));
                 // A row with a generated id has no key, but may collide in a unique index.
-                // Test: `upserts_of_a_new_key_do_not_collide`.
                 let searched = if ends.is_empty() { &[][..] } else { &touched.depends_on };
                 (self.missing_keys(id, keys.collect()), [ends, searched, &rows].concat())
             }
@@ -380,7 +383,11 @@ impl Transactions {
                 let Some(private) = self.private_mut(id) else { return };
                 private.needed = private.needed.max(index);
                 running.repetitions = running.repetitions.saturating_add(1);
-                match running.withheld.as_mut().filter(|it| !it.step.result.changed) {
+                match running
+                    .withheld
+                    .as_mut()
+                    .filter(|it| !it.step.result.changed && !private.has_written)
+                {
                     Some(withheld) => withheld.workspace = private.workspace.take(),
                     None => self.close_workspace(id),
                 }
