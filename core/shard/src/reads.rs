@@ -82,7 +82,7 @@ enum FreshWait {
 /// A request that waits for a quorum to confirm this replica's leadership.
 #[derive(Debug)]
 enum UnconfirmedRequest {
-    Read(Read),
+    Read(Box<Read>),
     /// A batch that changed nothing. It needs no entry, only proof that it saw the latest state.
     Batch(WriteBatch),
     /// A follower's query: its link and its number.
@@ -178,7 +178,7 @@ impl Reads {
         } else if has_snapshot {
             self.wait_for(Index::ZERO, read);
         } else if linearizable {
-            self.unconfirmed.push(UnconfirmedRequest::Read(read));
+            self.unconfirmed.push(UnconfirmedRequest::Read(Box::new(read)));
         } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_)) {
             self.wait_for(self.required_index(&read), read);
         } else {
@@ -265,7 +265,7 @@ impl Reads {
                     fresh.wait = FreshWait::Applied(index);
                 } else if cx.raft.is_leader() {
                     sometimes!(ReadWithoutLease);
-                    self.unconfirmed.push(UnconfirmedRequest::Read(fresh.read));
+                    self.unconfirmed.push(UnconfirmedRequest::Read(Box::new(fresh.read)));
                     continue;
                 }
             }
@@ -386,9 +386,9 @@ impl Reads {
                         // wait for the commit, or from another history whose position happens to
                         // match.
                         Consistency::LinearizableAtLeast(at) => {
-                            self.wait_for(index.max(at.index), read)
+                            self.wait_for(index.max(at.index), *read)
                         }
-                        _ => self.wait_for(index.max(self.required_index(&read)), read),
+                        _ => self.wait_for(index.max(self.required_index(&read)), *read),
                     },
                     UnconfirmedRequest::Batch(batch) => {
                         self.actions.push_back(ReadAction::Acknowledge(batch))
