@@ -75,8 +75,7 @@ impl Writer {
 
     /// Until when the queued commits wait for that of the lock's holder, if they do. They wait only while
     /// more transactions wait for their turn: those keep the lock busy during the round, and wait longer
-    /// themselves. A round of replication costs more than a short transaction, so sharing one pays: see
-    /// "Transactions" in `docs/performance.md`.
+    /// themselves. A round of replication costs more than a short transaction.
     pub(super) fn gathers_until(&self, transactions: &Transactions) -> Option<Time> {
         let gathers = transactions.has_running_writer()
             && self.queue.len() < transactions.waiters()
