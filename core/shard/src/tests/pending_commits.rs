@@ -317,3 +317,19 @@ fn concurrent_transactions_take_the_end_of_a_table_before_the_last_commit_is_dur
     commits.into_iter().for_each(|commit| owner.world.assert_done(commit));
     assert_eq!(owner.keys(), [1, 2, 3, 4]);
 }
+
+#[test]
+fn conflict_over_a_rowid_waits_for_the_commit_that_has_taken_it() {
+    let mut owner = Owner::new();
+    let [idle, other] = [1, 2].map(|key| owner.begin_concurrent(key));
+    owner.step(idle, append());
+    owner.world.run(4000);
+    let step = owner.step(other, append());
+    owner.world.run(1500);
+    assert_eq!(owner.rowid(step), Some(1));
+    owner.commit(other);
+    let step = owner.step(idle, append());
+    assert!(!owner.is_answered(step));
+    owner.world.settle();
+    assert!(owner.world.error(step).conflict().is_some());
+}

@@ -51,6 +51,12 @@ pub(super) enum Missing {
     Pending(u64),
 }
 
+impl From<&Commit> for Missing {
+    fn from(commit: &Commit) -> Self {
+        commit.index.map_or(Self::Pending(commit.id.number), Self::Entry)
+    }
+}
+
 /// The pending commits and the latest others, in the order in which the writer runs them.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
@@ -109,6 +115,14 @@ impl Commits {
         ends
     }
 
+    /// The last commit that has generated one of these rowids.
+    pub(super) fn source_of(&self, ends: &[TableEnd]) -> Option<Missing> {
+        self.list
+            .iter()
+            .rfind(|commit| commit.ends.iter().any(|end| ends.contains(end)))
+            .map(Missing::from)
+    }
+
     /// The last commit that the snapshot of `step` lacks and that could alter its result.
     pub(super) fn missing(&self, step: &Reading<'_>) -> Option<Missing> {
         let depends_on = |key| step.depends_on.contains(&key);
@@ -125,7 +139,6 @@ impl Commits {
                     || step.depends_on.iter().any(|key| commit.changes(*key))
                     || commit.ends.iter().any(|end| depends_on(end.key) && !is_continued(end)))
         };
-        let commit = self.list.iter().rfind(is_missing)?;
-        Some(commit.index.map_or(Missing::Pending(commit.id.number), Missing::Entry))
+        self.list.iter().rfind(is_missing).map(Missing::from)
     }
 }

@@ -283,6 +283,13 @@ impl Transactions {
         let Some((id, key)) = self.finish_query(request) else { return };
         let Some(mut running) = self.take_answered(id, key) else { return };
         self.workspaces.insert(key);
+        // The commit whose rowids have displaced those in the journal may still fail.
+        if matches!(result, PrivateResult::Diverged(_))
+            && let Some(commit) = self.private(id).and_then(|it| self.commits.source_of(&it.ends))
+        {
+            self.close_workspace(id);
+            return self.run_after(cx, id, running, commit);
+        }
         let holds_lock = self.holds_lock(id);
         let Some(private) = self.private_mut(id) else { return };
         private.ran_at = cx.now;
@@ -320,12 +327,7 @@ impl Transactions {
     }
 
     /// Answers a step that has run, unless it has to wait for a key or for a commit, or run again.
-    pub(super) fn settle(
-        &mut self,
-        cx: &TransactionContext,
-        id: TransactionId,
-        mut running: Running,
-    ) {
+    pub(super) fn settle(&mut self, cx: &TransactionContext, id: TransactionId, running: Running) {
         let (Some(private), Some(withheld)) = (self.private(id), &running.withheld) else {
             unreachable!("{id} has run a step in its workspace");
         };
@@ -375,26 +377,42 @@ impl Transactions {
             Some(_) if !holds_lock && running.repetitions >= REPETITIONS_MAX => {
                 self.accept(cx, id, running, false)
             }
-            Some(Missing::Pending(number)) => {
-                self.wait(cx, id, running, vec![Need::Pass(Key::Commit(number))]);
-            }
-            Some(Missing::Entry(index)) => {
-                sometimes!(!holds_lock, StepRepeatedUnderClaims);
-                let Some(private) = self.private_mut(id) else { return };
-                private.needed = private.needed.max(index);
-                running.repetitions = running.repetitions.saturating_add(1);
-                match running
-                    .withheld
-                    .as_mut()
-                    .filter(|it| !it.step.result.changed && !private.has_written)
-                {
-                    Some(withheld) => withheld.workspace = private.workspace.take(),
-                    None => self.close_workspace(id),
-                }
-                self.run_in_workspace(cx, id, running);
+            Some(commit) => {
+                sometimes!(
+                    !holds_lock && matches!(commit, Missing::Entry(_)),
+                    StepRepeatedUnderClaims
+                );
+                self.run_after(cx, id, running, commit);
             }
             None => self.accept(cx, id, running, holds_lock && !is_opaque),
         }
+    }
+
+    /// Makes a step wait until `commit` has an entry, or repeats it on a snapshot that has that entry.
+    fn run_after(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        mut running: Running,
+        commit: Missing,
+    ) {
+        let index = match commit {
+            Missing::Pending(number) => {
+                return self.wait(cx, id, running, vec![Need::Pass(Key::Commit(number))]);
+            }
+            Missing::Entry(index) => index,
+        };
+        let Some(private) = self.private_mut(id) else { return };
+        private.needed = private.needed.max(index);
+        running.repetitions = running.repetitions.saturating_add(1);
+        match running.withheld.as_mut().filter(|it| !it.step.result.changed && !private.has_written)
+        {
+            Some(withheld) if withheld.workspace.is_none() => {
+                withheld.workspace = private.workspace.take()
+            }
+            _ => self.close_workspace(id),
+        }
+        self.run_in_workspace(cx, id, running);
     }
 
     /// The rows and the query that protect the result of a step of a concurrent transaction.
