@@ -1,4 +1,4 @@
-//! What a step in a [workspace](crate::workspace) has read and written, as far as other
+//! The reads and writes of a step in a [workspace](crate::workspace), as far as other
 //! transactions are concerned.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};

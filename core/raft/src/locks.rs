@@ -7,7 +7,7 @@
 use super::{Raft, RoleState};
 use crate::time::Time;
 
-/// What a node has last heard, or as the leader announced.
+/// The last lock announcement that this node has received, or has sent as the leader.
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Default, Debug)]
 pub(super) struct LockNotice {

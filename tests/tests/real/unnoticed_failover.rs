@@ -22,7 +22,7 @@ const HOSTS: [usize; 3] = [2, 3, 4];
 /// The number of the Rust client in the column `writer`.
 const RUST_CLIENT: i64 = 6;
 
-/// What three of the six processes connect to. The others use the client library.
+/// The endpoint of three of the six processes. The others use the client library.
 #[derive(Clone, Copy)]
 enum Endpoint {
     OwnProxy,

@@ -75,7 +75,7 @@ impl Transactions {
         self.locks.grant(cx.now, id, &[Need::Take(Key::Commit(id.number))]);
     }
 
-    /// What later transactions need to know about the commit of `id`. Unless it `is_exact`, the writer
+    /// Describes the commit of `id` for later transactions. Unless it `is_exact`, the writer
     /// may change other rows than the workspace has.
     fn describe_commit(&self, id: TransactionId, open: &Open, is_exact: bool) -> Commit {
         let written = open.private().map(|private| private.written.clone()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What the latest commits change, so that a step can tell whether its snapshot is good enough.
+//! Tracks the changes of the latest commits, to decide whether a step needs a newer snapshot.
 //!
 //! A commit is listed from when the writer gets it, which is when its transaction releases its keys.
 //! The changes of other writes are not known. A snapshot has to contain those.

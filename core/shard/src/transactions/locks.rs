@@ -22,7 +22,7 @@ pub(super) enum Key {
     Commit(u64),
 }
 
-/// What a request wants of a key.
+/// A request to hold a key, or to wait until it is free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Need {
     Take(Key),

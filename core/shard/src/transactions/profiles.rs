@@ -44,7 +44,7 @@ pub(super) fn shape_of(step: &Statements) -> Fingerprint {
     })
 }
 
-/// What is known about one shape.
+/// The statistics of one statement shape.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Profile {
     /// Which of the last eight transactions that began with it wrote, with the latest in the lowest

@@ -64,7 +64,7 @@ pub(super) struct Private {
     pub expects_write: bool,
     /// Whether the profile of `first` has been told if the transaction writes.
     is_profiled: bool,
-    /// What its steps have written.
+    /// The writes of its steps.
     pub written: Touched,
 }
 

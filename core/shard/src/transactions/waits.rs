@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// reports on another connection meanwhile.
 const RECONNECT_TIME: Duration = Duration::from_millis(350);
 
-/// What the rest of the shard allows the waiters.
+/// The shard's conditions for admitting waiting requests.
 pub(crate) struct Gate {
     /// The error for writes, if the shard refuses them.
     pub refusal: Option<RequestError>,

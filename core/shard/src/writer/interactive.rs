@@ -39,7 +39,7 @@ fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
 }
 
 impl Writer {
-    /// What the writer allows the requests in the lock table. `is_working` is as in the result.
+    /// The writer's conditions for admitting waiting requests. See [`Gate::is_working`].
     pub(crate) fn gate(&self, cx: &WriterContext, is_working: bool) -> Gate {
         let is_current = cx.raft.is_leader()
             && cx.raft.term_at(cx.copy.applied()) == Some(cx.raft.term())

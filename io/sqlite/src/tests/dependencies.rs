@@ -1,4 +1,4 @@
-//! What a step depends on, by which the holder of the write lock runs beside pending commits.
+//! Tests of step dependencies, which let the holder of the write lock run while commits are pending.
 
 use quorate_engine::{Fingerprint, PrivateResult, Touched};
 

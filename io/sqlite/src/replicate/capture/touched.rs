@@ -19,7 +19,7 @@ impl Capture {
         self.touched = Some(Touched::default());
     }
 
-    /// What has been recorded so far, in a workspace.
+    /// The accesses recorded so far. `None` outside a workspace.
     pub(crate) fn touched(&mut self) -> Option<&mut Touched> {
         self.touched.as_mut()
     }
