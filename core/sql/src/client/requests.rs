@@ -505,7 +505,8 @@ impl Client {
                 }
                 return;
             }
-            (Op::Step(..), RequestError::OutcomeUnknown) => {
+            // A snapshot can be read again, through a server other than this one, which is stopping.
+            (Op::Step(..), RequestError::OutcomeUnknown) if !op.is_repeatable() => {
                 return self.lose_transaction(ticket, Failover::OwnerSilent.into());
             }
             (Op::Step(..), RequestError::Sql(_)) => self.set_healthy(connection, true),

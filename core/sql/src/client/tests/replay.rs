@@ -332,6 +332,19 @@ fn snapshot_moves_to_another_copy_if_its_reads_match() {
 }
 
 #[test]
+fn snapshot_outlives_a_server_that_stops_while_it_forwards_a_step() {
+    let mut world = World::of(3);
+    let mode = TransactionMode::ReadOnly(Consistency::Local);
+    let opened = world.request_ok(Op::Begin(TransactionKey(0), mode), 0);
+    let id = world.response(opened).transaction.expect("an id");
+    world.set_behavior(world.server(), Behavior::Stopped);
+    let read = world.request(world.step(id), 0, 1000);
+    world.deliver_and_run_for(500);
+    world.response(read);
+    assert_eq!(world.begun, 1, "a replay could have had other results");
+}
+
+#[test]
 fn snapshot_is_lost_if_its_reads_differ_or_its_database_was_dropped() {
     let (mut world, id) = interrupted_snapshot();
     world.rowid += 1;

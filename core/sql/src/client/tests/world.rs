@@ -61,6 +61,8 @@ pub(super) enum Behavior {
     AppliesWithUnknownOutcome,
     /// Does that only if the request's timeout is shorter than this.
     NeedsTimeout(Duration),
+    /// Reports an unknown outcome for every request, like a node that has just stopped.
+    Stopped,
 }
 
 pub(super) struct Server {
@@ -420,6 +422,7 @@ impl World {
                 let reason = "this statement requires the writer role".to_owned();
                 Reply::Failed(RequestError::Denied(reason))
             }
+            Behavior::Stopped => Reply::Failed(RequestError::OutcomeUnknown),
             Behavior::Fails(error) if owner_needed => Reply::Failed(error),
             Behavior::AppliesAndDisconnects if owner_needed => {
                 self.run(to, &request);
