@@ -617,6 +617,21 @@ fn repeated_begin_returns_the_same_transaction_until_that_is_used() {
 }
 
 #[test]
+fn late_duplicate_of_a_begin_takes_no_lock_however_many_transactions_have_followed() {
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    let first = begin_with_key(&mut world, owner);
+    world.settle();
+    let txn = world.began(first);
+    finish_ok(&mut world, owner, txn);
+    for _ in 0..200 {
+        let txn = world.open_transaction(owner);
+        finish_ok(&mut world, owner, txn);
+    }
+    let late = begin_with_key(&mut world, owner);
+    assert_lost(&world, late, "no longer waits");
+}
+
+#[test]
 fn abandoned_begin_does_not_hold_the_lock() {
     for moment in ["before", "queued", "after"] {
         let (mut world, owner) = World::with_owner(&[A, B, C]);

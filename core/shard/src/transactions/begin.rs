@@ -140,7 +140,7 @@ impl Transactions {
     /// Records that the client knows the transaction's id.
     pub(super) fn claim_key(&mut self, cx: &TransactionContext, id: TransactionId) {
         if let Some(key) = self.open.get_mut(&id).and_then(|open| open.unclaimed_key.take()) {
-            self.history.use_key(key, cx.limits.ended_transactions_max);
+            self.history.use_key(cx.now, key);
         }
     }
 
@@ -151,7 +151,7 @@ impl Transactions {
 
     /// Rolls back the transaction that began with `key`, and keeps any other from doing so.
     pub(crate) fn abandon(&mut self, cx: &TransactionContext, key: TransactionKey) {
-        self.history.use_key(key, cx.limits.ended_transactions_max);
+        self.history.use_key(cx.now, key);
         if let Some(waiter) = self.locks.withdraw(|it| it.request.op.begins() == Some(key)) {
             self.respond(waiter.request.id, Self::abandoned_error());
         }

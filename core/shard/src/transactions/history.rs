@@ -1,9 +1,16 @@
 //! What became of the transactions that are no longer open.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use quorate_raft::Raft;
+use quorate_raft::time::Time;
 use quorate_sql::{Failover, Home, Loss, Position, RequestError, TransactionId, TransactionKey};
+
+/// A used key is kept for this long, unless there are too many. A link that delays a `Begin` for longer
+/// is closed.
+const KEY_LIFETIME: Duration = Duration::from_secs(10);
+const KEYS_MAX: usize = 1 << 16;
 
 /// The state of a transaction that accepts no more steps.
 #[derive(Clone, Debug)]
@@ -23,7 +30,8 @@ pub(super) enum End {
 #[derive(Debug, Default)]
 pub(super) struct History {
     ends: VecDeque<(TransactionId, End)>,
-    used_keys: VecDeque<TransactionKey>,
+    used_keys: BTreeSet<TransactionKey>,
+    uses: VecDeque<(Time, TransactionKey)>,
 }
 
 impl History {
@@ -43,10 +51,13 @@ impl History {
 
     /// Records that a client has received the id for `key`, or has given up on it. A `Begin` with
     /// that key is then a late duplicate, which would hold the lock for no one.
-    pub(super) fn use_key(&mut self, key: TransactionKey, max: usize) {
-        self.used_keys.push_back(key);
-        if self.used_keys.len() > max {
-            self.used_keys.pop_front();
+    pub(super) fn use_key(&mut self, now: Time, key: TransactionKey) {
+        self.uses.extend(self.used_keys.insert(key).then_some((now, key)));
+        while let Some((used, key)) = self.uses.front()
+            && (now.since(*used) > KEY_LIFETIME || self.uses.len() > KEYS_MAX)
+        {
+            self.used_keys.remove(key);
+            self.uses.pop_front();
         }
     }
 
