@@ -1353,6 +1353,7 @@ impl Shard {
     fn handle_role_change(&mut self) {
         if self.handover.observe_role(&self.raft) {
             self.env.role_since = self.env.now;
+            self.transactions.forget_commits();
             self.rollback_open();
             if !self.raft.is_leader() {
                 self.fail_waiting_requests();

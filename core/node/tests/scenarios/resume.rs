@@ -393,10 +393,8 @@ fn closed_connection_frees_the_lock_unless_its_client_reports_on_another() {
     }
 }
 
-#[test]
-fn planned_change_of_the_owner_needs_no_grace_period() {
-    let mut db = Clients::new();
-    let txn = db.begin_with(Immediate, &[from_connection(1, add(1, 1))]);
+/// Asks for the clients' server to own the shard.
+fn make_owner(db: &mut Clients) {
     let config = db.world.config(db.at);
     let set = ConfigCommand::SetOwner {
         name: "demo".to_owned(),
@@ -405,9 +403,34 @@ fn planned_change_of_the_owner_needs_no_grace_period() {
         owner: Some(config.name_of(db.world.id(db.at))),
     };
     db.world.command(db.at, Command::Change(set));
+}
+
+#[test]
+fn planned_change_of_the_owner_needs_no_grace_period() {
+    let mut db = Clients::new();
+    let txn = db.begin_with(Immediate, &[from_connection(1, add(1, 1))]);
+    make_owner(&mut db);
     db.world.run(MOMENT);
     db.commit(txn);
     let (at, log) = (db.at, db.log);
     db.world.wait(SECOND, |world| world.leads(at, log));
     assert_eq!(db.write(append(0)), Some(3));
+}
+
+#[test]
+fn owner_that_returns_does_not_wait_for_the_write_that_it_has_lost() {
+    let mut db = Clients::new();
+    let (owner, log) = (db.owner, db.log);
+    db.at = owner;
+    db.world.partition(&[owner], &[(owner + 1) % 3, (owner + 2) % 3]);
+    db.world.submit(owner, ("demo", None), Op::Write, add(1, 10), MOMENT * 2);
+    db.world.wait(SECOND * 10, |world| (0..3).any(|it| it != owner && world.leads(it, log)));
+    db.world.heal();
+    db.world.wait(SECOND * 10, |world| !world.leads(owner, log));
+    db.world.run(SECOND * 2);
+    make_owner(&mut db);
+    db.world.wait(SECOND * 20, |world| world.leads(owner, log));
+    db.world.run(SECOND);
+    let txn = db.begin(Immediate);
+    assert_eq!(db.step(txn, select(1)), Ok(Some(1)));
 }

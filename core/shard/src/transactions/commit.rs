@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::commits::Commit;
+use super::commits::{Commit, Commits};
 use super::history::End;
 use super::locks::{Key, Need};
 use super::profiles::shape_of;
@@ -104,6 +104,11 @@ impl Transactions {
         let waiting = std::mem::take(&mut open.waiting);
         self.committing.insert(id, (open, None));
         self.dismiss(cx, id, waiting.into_iter(), false);
+    }
+
+    /// Forgets the entries of an earlier term. A step would wait for ever for one that has been lost.
+    pub(crate) fn forget_commits(&mut self) {
+        self.commits = Commits::default();
     }
 
     /// The position at which a transaction of this term has committed without writing, if it has.
