@@ -594,3 +594,14 @@ fn workspace_is_closed_on_time_although_its_result_was_withheld() {
     assert_eq!(db.workspaces(), 0);
     db.commit(waiter);
 }
+
+#[test]
+fn read_that_has_waited_sees_the_batches_of_that_time() {
+    let mut db = Clients::new();
+    let (holder, waiter) = (db.begin_with(Concurrent, &[select(1)]), db.begin(Concurrent));
+    let read = db.send_step(waiter, select(1));
+    assert!(db.waits(read, MOMENT));
+    db.write(add(1, 1));
+    db.roll_back(holder);
+    assert_eq!(db.answer(read), Ok(Some(2)));
+}

@@ -367,9 +367,8 @@ impl Transactions {
             ends: &private.ends,
             is_strict: holds_lock,
         };
-        let is_ordered = holds_lock || !touched.taken_ends.is_empty() && !depends_on.is_empty();
-        let unknown =
-            (is_ordered && snapshot < private.needed).then_some(Missing::Entry(private.needed));
+        let is_outdated = snapshot < private.needed && (holds_lock || !depends_on.is_empty());
+        let unknown = is_outdated.then_some(Missing::Entry(private.needed));
         let missing = self.commits.missing(&reading).max(unknown);
         sometimes!(holds_lock && missing.is_some(), SuccessorWaited);
         self.locks.grant(cx.now, id, &needs);

@@ -165,7 +165,10 @@ impl Transactions {
         let Some(open) = self.open.get_mut(&id) else { unreachable!("{id} is open") };
         if needs.iter().any(|need| need.needs_order()) {
             self.count += 1;
-            open.grant = Some(Grant { term: cx.raft.term(), number: self.count });
+            open.grant = Some(Grant { term: id.term().unwrap_or_default(), number: self.count });
+        }
+        // Batches may have changed anything while it has waited.
+        if needs.iter().any(|need| matches!(need, Need::Take(_))) {
             open.private_mut().into_iter().for_each(|it| it.needed = self.commits.horizon());
         }
         if needs.contains(&Need::Take(Key::Shard)) {
