@@ -96,8 +96,13 @@ impl Commits {
         }
     }
 
+    /// The listed commits that a snapshot lacks.
+    fn after(&self, snapshot: Index) -> impl DoubleEndedIterator<Item = &Commit> {
+        self.list.range(self.list.partition_point(|commit| !commit.follows(snapshot))..)
+    }
+
     pub(super) fn has_any_after(&self, snapshot: Index) -> bool {
-        self.horizon > snapshot || self.list.iter().rev().any(|commit| commit.follows(snapshot))
+        self.horizon > snapshot || self.list.back().is_some_and(|last| last.follows(snapshot))
     }
 
     /// The rowids that a transaction continues from if its snapshot has at least the entry at `snapshot`.
@@ -106,7 +111,7 @@ impl Commits {
     /// on commits that are replayed too. Test: `replayable_transaction_takes_no_rowid_after_a_direct_client`.
     pub(super) fn ends(&self, snapshot: Index, is_replayable: bool) -> Vec<TableEnd> {
         let mut ends = Vec::<TableEnd>::new();
-        for commit in self.list.iter().filter(|commit| commit.follows(snapshot)) {
+        for commit in self.after(snapshot) {
             ends.retain(|end| !commit.changes(end.key));
             if commit.is_replayable || !is_replayable {
                 commit.ends.iter().for_each(|end| end.replace_in(&mut ends));
@@ -134,11 +139,10 @@ impl Commits {
                 depends_on(Fingerprint::ANYTHING)
                     || commit.changes(Fingerprint::ANYTHING) && !step.depends_on.is_empty()
             };
-            commit.follows(step.snapshot)
-                && (step.is_strict && may_overlap()
-                    || step.depends_on.iter().any(|key| commit.changes(*key))
-                    || commit.ends.iter().any(|end| depends_on(end.key) && !is_continued(end)))
+            step.is_strict && may_overlap()
+                || step.depends_on.iter().any(|key| commit.changes(*key))
+                || commit.ends.iter().any(|end| depends_on(end.key) && !is_continued(end))
         };
-        self.list.iter().rfind(is_missing).map(Missing::from)
+        self.after(step.snapshot).rfind(is_missing).map(Missing::from)
     }
 }
