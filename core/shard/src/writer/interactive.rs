@@ -12,9 +12,12 @@ use crate::transactions::{Gate, Transactions};
 use quorate_engine::{StepResult, Work};
 use quorate_raft::marks::sometimes;
 use quorate_raft::time::Time;
-use quorate_sql::{Failover, Loss, Op, Origin, RequestError, StatementKind, TransactionId};
+use quorate_sql::{
+    Failover, Loss, Op, Origin, Position, RequestError, StatementKind, TransactionId,
+};
 
-/// How long a commit waits for those of later holders of the lock, which may be idle.
+/// How long a commit waits for those of later holders of the lock, which may be idle. Without this wait,
+/// `bench builds --workloads interactive` gives a quarter less throughput.
 const GATHERING_MAX: Duration = Duration::from_millis(5);
 const COMMITTED_ELSEWHERE: &str = "another request may have committed the transaction";
 
