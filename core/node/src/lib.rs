@@ -23,6 +23,7 @@
 //! * The driver authenticates and encrypts links. The core trusts only a link's [`NodeId`]. All
 //!   received bytes are decoded by [`wire`], which enforces its size limits on any input.
 //! * The driver may share the node's [`budget::MemoryBudget`], whose use is then an input too.
+//! * The driver may run reads and steps of transactions by itself, as far as the [`ReadPermits`] allow.
 //! * [`Output::Stop`] is the last output. Its reason determines whether the data directory may be
 //!   reused.
 //!
@@ -119,4 +120,4 @@ pub use self::status::condition::{
 pub use self::status::departure::{Departure, QuorumLoss};
 pub use self::status::readiness::{NotReady, ReadyFor};
 pub use self::sync::resync::{LocalCopyStatus, ResyncStatus};
-pub use quorate_shard::DirectRead;
+pub use quorate_shard::{DirectRead, DirectStep};

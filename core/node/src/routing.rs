@@ -22,6 +22,9 @@ impl ShardHost {
             Input::Sql { id, request } => {
                 self.sql.on_sql(&mut self.common.context(cluster).with(&self.copies), id, request)
             }
+            Input::DirectStep { id, step } => {
+                self.sql.adopt(&mut self.common.context(cluster), id, *step)
+            }
             Input::CancelSql { id } => self.sql.on_cancel(&mut self.common.context(cluster), id),
             Input::Engine { log, epoch, answer } => {
                 if let Some(shard) = self.common.shards.touch(log) {

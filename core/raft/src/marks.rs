@@ -176,6 +176,10 @@ marks! {
     IdleTransactionReplayed = "idle-transaction-replayed",
     /// A transaction loses the write lock because its client's connection has closed.
     HolderDisconnected = "holder-disconnected",
+    /// A client's thread answers a step without the node.
+    StepAnsweredDirectly = "step-answered-directly",
+    /// The node answers a direct step before that is handed over to it.
+    DirectStepOvertaken = "direct-step-overtaken",
     /// A step runs again after it has acquired claims.
     StepRepeatedUnderClaims = "step-repeated-under-claims",
     /// A transaction without changes cannot move to a newer snapshot, and keeps its own.

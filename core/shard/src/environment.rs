@@ -1,5 +1,7 @@
 //! Read-only state of a shard's components: the node's inputs, and facts about the log.
 
+use std::sync::Arc;
+
 use super::api::{ShardLimits, ShardPolicy};
 use super::compaction::BacklogLimits;
 use super::disks::DiskSpace;
@@ -21,7 +23,7 @@ pub(super) struct Environment {
     pub wall: Option<Stamp>,
     pub backlog: BacklogLimits,
     pub limits: ShardLimits,
-    pub policy: ShardPolicy,
+    pub policy: Arc<ShardPolicy>,
     pub disks: DiskSpace,
     /// No further writes are run. See [`super::Shard::seal`].
     pub sealed: bool,
@@ -31,7 +33,7 @@ pub(super) struct Environment {
 
 impl Environment {
     pub(super) fn new(limits: ShardLimits, now: Time) -> Self {
-        let (policy, disks) = (ShardPolicy::default(), DiskSpace::default());
+        let (policy, disks) = (Arc::default(), DiskSpace::default());
         let backlog = BacklogLimits::default();
         Self { now, wall: None, backlog, limits, policy, disks, sealed: false, role_since: now }
     }

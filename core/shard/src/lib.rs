@@ -38,6 +38,7 @@ mod batch;
 mod compaction;
 mod copy;
 mod direct_read;
+mod direct_step;
 mod disks;
 mod entry;
 mod environment;
@@ -70,7 +71,8 @@ use batch::WriteBatch;
 pub use compaction::BacklogLimits;
 use compaction::LogRetention;
 use copy::{ApplyGroup, ApplyStep, CopyContext, PendingEngineCall};
-use environment::{Environment, not_owner};
+use direct_step::OwnTable;
+use environment::{Environment, not_owner, write_quorum_error};
 use handover::Handover;
 use held_replies::HeldReplies;
 use progress::{Progress, ProgressContext};
@@ -90,7 +92,7 @@ use quorate_sql::{
     TransactionKey,
 };
 use reads::{Read, ReadAction, ReadContext, Reads};
-use transactions::{Action, Grace, TransactionContext, Transactions};
+use transactions::{Action, Conditions, Grace, TransactionContext, Transactions};
 use writer::{UPKEEP_REQUEST, Writer, WriterAction, WriterContext};
 
 pub use api::{
@@ -99,6 +101,7 @@ pub use api::{
 };
 pub use copy::{LocalCopy, RestoreInstall};
 pub use direct_read::DirectRead;
+pub use direct_step::{DirectStep, LentTable};
 pub use entry::{
     Author, authors, commit_time, effects, effects_entry, is_chunk, is_mark, labeled_entry,
     records, restore_entry, restored_stage,
@@ -122,26 +125,6 @@ pub use writer::{RestoreState, WriteWait};
 
 /// How often pending requests are checked for expired deadlines.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The parts of a shard's other components that its transactions may read.
-fn transaction_context<'a>(
-    env: &'a Environment,
-    raft: &'a Raft,
-    copy: &'a LocalCopy,
-    (writer, handover, grace): (&Writer, &Handover, &Grace),
-) -> TransactionContext<'a> {
-    TransactionContext {
-        now: env.now,
-        raft,
-        limits: &env.limits,
-        policy: &env.policy,
-        copy,
-        is_sealed: env.sealed,
-        can_call_engine: copy.accepts_call(env),
-        is_draining: handover.is_transfer_pending() || writer.is_restore_waiting(),
-        grace_end: grace.end(),
-    }
-}
 
 /// Whether an owner that has wanted to give up its shard `since` this time has work to finish first, and
 /// is able to.
@@ -169,7 +152,7 @@ pub struct Shard {
     env: Environment,
     copy: LocalCopy,
     writer: Writer,
-    transactions: Transactions,
+    transactions: OwnTable,
     grace: Grace,
     reads: Reads,
     held: HeldReplies,
@@ -208,7 +191,7 @@ impl Shard {
         Self {
             copy: LocalCopy::new(&env, copy, identity),
             writer: Writer::default(),
-            transactions: Transactions::default(),
+            transactions: OwnTable::new(),
             grace: Grace::default(),
             reads: Reads::default(),
             held: HeldReplies::default(),
@@ -295,7 +278,7 @@ impl Shard {
         if policy.static_owner.is_some() && self.env.policy.static_owner.is_none() {
             self.handover.end_backoff(now);
         }
-        self.env.policy = policy;
+        self.env.policy = Arc::new(policy);
         self.raft.set_local_log_count(self.env.policy.local_shard_count);
         self.raft.enable_leases(self.env.policy.has_leases);
         self.drive();
@@ -304,10 +287,10 @@ impl Shard {
     /// Whether `policy` may give an idle shard work. The health of the servers and the number of shards
     /// change for all shards at once, often under overload. They wake only an owner that should hand over.
     pub fn must_act_on(&self, policy: &ShardPolicy) -> bool {
-        let ShardPolicy { preferred, is_impaired, local_shard_count, .. } = self.env.policy;
+        let ShardPolicy { preferred, is_impaired, local_shard_count, .. } = *self.env.policy;
         self.raft.is_leader() && policy.preferred != preferred
             || ShardPolicy { preferred, is_impaired, local_shard_count, ..policy.clone() }
-                != self.env.policy
+                != *self.env.policy
     }
 
     /// Handles an expired timer.
@@ -511,7 +494,8 @@ impl Shard {
 
     /// The permit to read the copy directly, if it has every write that this node has acknowledged.
     pub fn read_permit(&self) -> Option<ReadPermit> {
-        if self.is_online() { self.reads.permit(&self.raft, &self.copy) } else { None }
+        let permit = self.is_online().then(|| self.reads.permit(&self.raft, &self.copy))??;
+        Some(ReadPermit { table: self.transactions.place(), ..permit })
     }
 
     /// Announces and applies commits without the delays that batch them, `until` this time.
@@ -1209,7 +1193,7 @@ impl Shard {
     /// Takes the shard out of service for good, because a recovery has closed its log.
     pub fn retire(&mut self, now: Time) {
         self.raft.set_frozen(true);
-        (self.env.sealed, self.env.policy.online) = (true, false);
+        (self.env.sealed, Arc::make_mut(&mut self.env.policy).online) = (true, false);
         self.observe_log(now);
     }
 
@@ -1579,7 +1563,7 @@ impl Shard {
 
     fn drive_transactions(&mut self) {
         while !self.transactions.is_empty() {
-            self.lend_transactions(Transactions::drive);
+            self.call_transactions(Transactions::drive);
             let mut has_changed = self.run_transaction_actions();
             if self.transactions.needs_gate(self.env.now) {
                 let is_working = self.progress.is_writer_working(&self.env);
@@ -1603,6 +1587,7 @@ impl Shard {
     fn respond(&mut self, id: RequestId, response: Response) {
         match id {
             UPKEEP_REQUEST => self.writer.on_feed_upkeep(self.env.now, &response.reply),
+            _ if let Some(kept) = self.transactions.direct.get_mut(&id) => *kept = Some(response),
             _ => self.replies.extend(self.held.screen(id, response).map(|it| (id, it))),
         }
     }
@@ -1673,13 +1658,43 @@ impl Shard {
     }
 
     /// Calls the transactions, and leaves their actions queued.
-    fn lend_transactions<T>(
+    fn call_transactions<T>(
         &mut self,
         call: impl FnOnce(&mut Transactions, &TransactionContext) -> T,
     ) -> T {
-        let Self { env, raft, copy, writer, handover, transactions, grace, .. } = self;
-        let cx = transaction_context(env, raft, copy, (writer, handover, grace));
+        let conditions = self.conditions();
+        let Self { env, raft, copy, transactions, grace, .. } = self;
+        let cx = TransactionContext {
+            now: env.now,
+            limits: &env.limits,
+            policy: &env.policy,
+            conditions,
+            position: copy.position(),
+            submitted: copy.submitted_index(),
+            can_call_engine: copy.accepts_call(env),
+            grace_end: grace.end(),
+            quorum_error: &|| write_quorum_error(raft, &env.policy, env.now),
+        };
         call(transactions, &cx)
+    }
+
+    fn conditions(&self) -> Conditions {
+        Conditions {
+            term: self.raft.is_leader().then(|| self.raft.term()),
+            epoch: self.copy.is_open().then(|| self.copy.epoch()),
+            rights: self.env.policy.rights(),
+            is_sealed: self.env.sealed,
+            is_transferring: self.raft.is_transferring(),
+            is_draining: self.handover.is_transfer_pending() || self.writer.is_restore_waiting(),
+        }
+    }
+
+    /// Carries out an [`Action::PrivateStep`].
+    fn queue_private_step(&mut self, index: Option<Index>, read: Read) {
+        // A reopened copy may lack writes that it had when they were acknowledged.
+        let acknowledged =
+            index.and_then(|_| self.reads.acknowledged_index(&self.raft, &self.copy));
+        self.reads.wait_for(index.max(acknowledged).unwrap_or(Index::ZERO), read);
     }
 
     /// Calls the table, and then carries out its actions.
@@ -1687,7 +1702,7 @@ impl Shard {
         &mut self,
         call: impl FnOnce(&mut Transactions, &TransactionContext) -> T,
     ) -> T {
-        let result = self.lend_transactions(call);
+        let result = self.call_transactions(call);
         self.run_transaction_actions();
         result
     }
@@ -1699,6 +1714,9 @@ impl Shard {
             any = true;
             match action {
                 Action::Respond(id, response) => self.respond(id, response),
+                Action::Dismiss(id, request, op) => {
+                    self.fail(request, self.ended_transaction_error(id, &op));
+                }
                 Action::Begin(id) => self.with_writer(|writer, cx| writer.submit_begin(cx, id)),
                 Action::Step(id, request, step) => {
                     self.with_writer(|writer, cx| writer.submit_step(cx, id, request, step))
@@ -1706,7 +1724,7 @@ impl Shard {
                 Action::Rollback => self.copy.rollback_if(true),
                 Action::Commit(request) => {
                     if self.with_writer(|writer, cx| writer.start_commit(cx, request)) {
-                        self.lend_transactions(Transactions::start_commit);
+                        self.call_transactions(Transactions::start_commit);
                     }
                 }
                 Action::Confirm(request) => {
@@ -1721,12 +1739,7 @@ impl Shard {
                 Action::Retry(request) => self.route(request),
                 Action::LockTaken => self.with_writer(Writer::on_lock_taken),
                 Action::Query(read) => self.with_reads(|reads, cx| reads.queue_read(cx, read)),
-                Action::PrivateStep(None, read) => self.reads.wait_for(Index::ZERO, read),
-                Action::PrivateStep(Some(index), read) => {
-                    // A reopened copy may lack writes that it had when they were acknowledged.
-                    let acknowledged = self.reads.acknowledged_index(&self.raft, &self.copy);
-                    self.reads.wait_for(index.max(acknowledged.unwrap_or(Index::ZERO)), read);
-                }
+                Action::PrivateStep(index, read) => self.queue_private_step(index, read),
                 Action::Withdraw(id) => self.reads.withdraw(id),
                 Action::CloseSnapshot(key) => self.copy.call(EngineCallKind::CloseSnapshot(key)),
             }

@@ -8,6 +8,8 @@ use quorate_raft::time::Time;
 use quorate_raft::{LEASE, Membership, Quorum};
 use quorate_sql::{Consistency, Position};
 
+use crate::LentTable;
+
 /// Says that a copy may be read, and what a read is certain to see in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadPermit {
@@ -20,6 +22,8 @@ pub struct ReadPermit {
     pub(super) lease_end: Option<Time>,
     /// The extension of that lease while the shard sleeps.
     pub(super) shared_lease: Option<Arc<SharedLease>>,
+    /// Where the shard leaves its transactions for [direct steps](crate::DirectStep), if it has had any.
+    pub table: Option<LentTable>,
 }
 
 /// The lease of a sleeping owner. It follows from the answers to the heartbeats that all sleeping shards
@@ -94,6 +98,7 @@ mod tests {
             term_start: Index(5),
             lease_end: None,
             shared_lease: None,
+            table: None,
         };
         let accepts = |token| permit.position_for(Consistency::AtLeast(token), false).is_some();
         assert!(accepts(at(3, 5)) && accepts(at(3, 9)));

@@ -23,7 +23,7 @@ use quorate_sql::{
 };
 
 /// A query for the copy's readers.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Read {
     pub id: RequestId,
     pub transaction: Work,
@@ -33,7 +33,7 @@ pub(super) struct Read {
 }
 
 /// How a [`Read`] uses a snapshot.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum SnapshotAccess {
     /// Keep the state that the read sees, under this unused key.
     Open(SnapshotKey),
@@ -222,17 +222,26 @@ impl Reads {
         if now < raft.lease_end() { self.acknowledged_index(raft, copy) } else { None }
     }
 
+    /// Whether this replica leads, and its copy is usable and has every acknowledged write.
+    pub(super) fn is_current(&self, raft: &Raft, copy: &LocalCopy) -> bool {
+        self.is_readable(copy)
+            && self.acknowledged_index(raft, copy).is_some_and(|index| index <= copy.applied())
+    }
+
+    fn is_readable(&self, copy: &LocalCopy) -> bool {
+        copy.is_open() && !copy.is_disputed() && copy.applied() >= self.last_acknowledged
+    }
+
     /// The current permit to read the copy, unless every read has to wait or fail.
     pub(super) fn permit(&self, raft: &Raft, copy: &LocalCopy) -> Option<ReadPermit> {
-        let (applied, position) = (copy.applied(), copy.position());
-        let is_usable = copy.is_open() && !copy.is_disputed();
-        let is_current = self.acknowledged_index(raft, copy).is_some_and(|index| index <= applied);
-        (is_usable && applied >= self.last_acknowledged).then(|| ReadPermit {
+        let (position, is_current) = (copy.position(), self.is_current(raft, copy));
+        self.is_readable(copy).then(|| ReadPermit {
             epoch: copy.epoch(),
             position,
             term_start: raft.term_start(position.index),
             lease_end: is_current.then(|| raft.lease_end()),
             shared_lease: None,
+            table: None,
         })
     }
 

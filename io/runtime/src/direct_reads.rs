@@ -1,4 +1,4 @@
-//! Runs short reads on the thread that received them, without the node's lock.
+//! Runs short reads, and steps of transactions, on the thread that received them, without the node's lock.
 //!
 //! The core decides which reads may run here: see [`ReadPermits`]. A thread that serves clients must
 //! not be held up, so such a read uses only an open connection and cached pages, and has a small
@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock, Weak};
 
 use quorate_node::LogId;
 use quorate_node::engine::Work;
 use quorate_node::sql::{Request, Response};
-use quorate_node::{PermitUpdate, ReadPermits};
+use quorate_node::{DirectStep, PermitUpdate, ReadPermits};
+use quorate_system::metrics::{DIRECT_CALLS, DIRECT_READS, DIRECT_STEPS};
 
 use super::clock::Clock;
 use super::engines::CopyEngine;
@@ -27,6 +28,8 @@ pub(super) struct DirectReads {
     clock: Clock,
     /// Held only to look up or change an entry, never during a query.
     table: RwLock<(ReadPermits, BTreeMap<LogId, Weak<CopyEngine>>)>,
+    /// The number of direct steps so far.
+    steps: AtomicU64,
 }
 
 impl DirectReads {
@@ -36,6 +39,7 @@ impl DirectReads {
             is_supported: quorate_sqlite::supports_cached_reads(file),
             clock,
             table: RwLock::default(),
+            steps: AtomicU64::default(),
         }
     }
 
@@ -77,9 +81,36 @@ impl DirectReads {
         let response = engine.read_directly(read, &request.transaction);
         engine.release();
         if response.is_some() {
-            quorate_system::metrics::DIRECT_READS.inc();
+            DIRECT_READS.inc();
         }
         response
+    }
+
+    /// Starts `request` if it is a step that needs no node. Returns its response, or else the step for
+    /// the node to continue.
+    pub(super) fn step(
+        &self,
+        request: &Request<Work>,
+    ) -> Option<Result<Response, Box<DirectStep>>> {
+        if !self.is_supported {
+            return None;
+        }
+        let (mut step, engine) = {
+            let (permits, engines) = &*self.table.read().ok()?;
+            let number = || self.steps.fetch_add(1, Ordering::Relaxed);
+            let step = permits.start_step(self.clock.now(), request, number)?;
+            let engine = engines.get(&step.transaction.shard.log).and_then(Weak::upgrade);
+            (step, engine)
+        };
+        let result = engine.and_then(|engine| {
+            let result = engine.step_directly(&step);
+            engine.release();
+            result
+        });
+        let Some(result) = result else { return Some(Err(step)) };
+        DIRECT_CALLS.inc();
+        let response = step.finish(self.clock.now(), result);
+        Some(response.inspect(|_| _ = DIRECT_STEPS.inc()).ok_or(step))
     }
 }
 

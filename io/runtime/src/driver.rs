@@ -17,8 +17,8 @@ use quorate_node::shard::{self, EngineResponse};
 use quorate_node::sql::{Outcome, Request, Response, SqlError};
 use quorate_node::stats::Certificate;
 use quorate_node::{
-    CommandId, CommandReply, Event, Generation, Input, LogId, Node, NodeId, Output, StopReason,
-    Term, Time,
+    CommandId, CommandReply, DirectStep, Event, Generation, Input, LogId, Node, NodeId, Output,
+    StopReason, Term, Time,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{info, warn};
@@ -216,12 +216,30 @@ impl SharedDriver {
         request: Request<Work>,
         on_progress: ProgressListener,
     ) -> StartedSql {
-        let (reply_tx, response) = oneshot::channel();
         let begins = request.op.begins().is_some();
+        self.start(|id| Input::Sql { id, request }, begins, on_progress)
+    }
+
+    /// Hands a direct step over to the node.
+    pub(super) fn hand_over(
+        self: &Arc<Self>,
+        step: Box<DirectStep>,
+        on_progress: ProgressListener,
+    ) -> StartedSql {
+        self.start(|id| Input::DirectStep { id, step }, false, on_progress)
+    }
+
+    fn start(
+        self: &Arc<Self>,
+        input: impl FnOnce(CommandId) -> Input,
+        begins: bool,
+        on_progress: ProgressListener,
+    ) -> StartedSql {
+        let (reply_tx, response) = oneshot::channel();
         let start = |driver: &mut Driver| {
             let id = driver.next_command_id();
             driver.sql_replies.insert(id, PendingSql { reply_tx, on_progress });
-            driver.deliver(Input::Sql { id, request });
+            driver.deliver(input(id));
             begins.then(|| (Arc::clone(self), id))
         };
         let (begin, mut wakeups) = self.run_locked(start, std::iter::empty()).unwrap_or_default();

@@ -13,11 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
-use quorate_node::DirectRead;
-use quorate_node::engine::Work;
+use quorate_node::engine::{PrivateResult, Work};
 use quorate_node::shard::{EngineCall, EngineCallKind, EngineResponse, Supervision};
-use quorate_node::sql::Response;
-use quorate_node::{Generation, LogId};
+use quorate_node::sql::{Position, Response};
+use quorate_node::{DirectRead, DirectStep, Generation, LogId};
 
 pub(super) use self::job::EngineJob;
 use super::activity::Worker;
@@ -351,6 +350,17 @@ impl CopyEngine {
             let (at, outcome) = self.readers.run_briefly(read, transaction, close)?;
             read.finish(at, outcome)
         })
+    }
+
+    /// Makes the engine call of a step on the calling thread, if that takes little time. A worker meets any
+    /// fault again, and reports it.
+    pub(super) fn step_directly(
+        self: &Arc<Self>,
+        step: &DirectStep,
+    ) -> Option<(Position, PrivateResult)> {
+        let call = step.call()?;
+        *lock(&self.last_used) = Instant::now();
+        self.readers.step_in_workspace(step.epoch, call, &|it| self.drop_on_pool(it))?.ok()
     }
 
     /// Closes a connection for a thread that must not block.

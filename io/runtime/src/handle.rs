@@ -264,10 +264,13 @@ impl Handle {
             let later = self.run_once_started(request, Box::new(on_progress));
             return Either::Right(Either::Right(Box::pin(later)));
         };
-        match driver.direct_reads.run(&request) {
-            Some(response) => Either::Left(std::future::ready(Ok(response))),
-            None => Either::Right(Either::Left(driver.sql(request, Box::new(on_progress)).wait())),
-        }
+        let direct = &driver.direct_reads;
+        let started = match direct.run(&request).map(Ok).or_else(|| direct.step(&request)) {
+            Some(Ok(response)) => return Either::Left(std::future::ready(Ok(response))),
+            Some(Err(step)) => driver.hand_over(step, Box::new(on_progress)),
+            None => driver.sql(request, Box::new(on_progress)),
+        };
+        Either::Right(Either::Left(started.wait()))
     }
 
     /// Tells the node about this process and the date; see [`quorate_node::Input::Process`]. Does

@@ -318,31 +318,39 @@ impl Readers {
         query: &Query,
         discard: &dyn Fn(Box<dyn Send>),
     ) -> Option<EngineResponse> {
-        let Query { id, transaction: step, .. } = query;
+        let Query { id, transaction: step, epoch, .. } = query;
+        if let Some((key, options)) = &query.private {
+            let result = self.step_in_workspace(*epoch, (*key, step, options), discard)?;
+            return Some(EngineResponse::PrivateStepped(*id, result));
+        }
+        let mut slot = query.snapshot.as_ref()?.0.try_lock().ok()?;
+        let reader = slot.as_mut()?;
         // Without a watch it never waits for a turn, which only long queries need.
-        tenant::run_for(step.caller.clone(), None, || match (&query.private, &query.snapshot) {
-            (Some((key, options)), _) => {
-                let connection = self.workspaces.take_or_reuse(*key)?;
-                let result = match connection.is_usable(query.epoch) {
-                    true => connection.step(step, |it| it.step_briefly(step, options)),
-                    false => Ok(None),
-                };
-                match connection.is_usable(query.epoch) {
-                    true => self.workspaces.assign(*key, connection),
-                    false => discard(Box::new(connection)),
-                }
-                Some(EngineResponse::PrivateStepped(*id, result.transpose()?))
-            }
-            (None, Some(slot)) => {
-                let mut slot = slot.0.try_lock().ok()?;
-                let result = slot.as_mut()?.query_briefly(query).transpose()?;
-                if result.is_err() {
-                    discard(Box::new(slot.take()));
-                }
-                Some(EngineResponse::Queried(*id, result))
-            }
-            (None, None) => None,
-        })
+        let result = tenant::run_for(step.caller.clone(), None, || reader.query_briefly(query));
+        if result.is_err() {
+            discard(Box::new(slot.take()));
+        }
+        Some(EngineResponse::Queried(*id, result.transpose()?))
+    }
+
+    /// Like [`Self::step_briefly`], for a step in the workspace `key`.
+    pub(super) fn step_in_workspace(
+        &self,
+        epoch: u64,
+        (key, step, options): (SnapshotKey, &Work, &PrivateOptions),
+        discard: &dyn Fn(Box<dyn Send>),
+    ) -> Option<Result<(Position, PrivateResult), Fault>> {
+        let connection = self.workspaces.take_or_reuse(key)?;
+        let attempt = || connection.step(step, |it| it.step_briefly(step, options));
+        let result = match connection.is_usable(epoch) {
+            true => tenant::run_for(step.caller.clone(), None, attempt),
+            false => Ok(None),
+        };
+        match connection.is_usable(epoch) {
+            true => self.workspaces.assign(key, connection),
+            false => discard(Box::new(connection)),
+        }
+        result.transpose()
     }
 
     /// Takes the connection of a workspace that has been closed, for [`Self::recycle`].

@@ -19,6 +19,8 @@ pub static OWNER_ELECTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
 pub static DIRECT_READS: LazyLock<Counter> = LazyLock::new(Counter::default);
 /// Engine calls of interactive transactions that ran on the thread that made them, instead of the pool.
 pub static DIRECT_CALLS: LazyLock<Counter> = LazyLock::new(Counter::default);
+/// Statements of open transactions that were answered without the node's lock.
+pub static DIRECT_STEPS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// An empty histogram with buckets from 100 µs to one minute.
 #[must_use]

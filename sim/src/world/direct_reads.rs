@@ -18,7 +18,7 @@ use crate::counts::Count;
 use crate::outcome::{CheckResult, ensure};
 
 /// The longest that the client's thread is delayed, in nanoseconds.
-const DELAY_MAX: u64 = 5_000_000;
+pub(super) const DELAY_MAX: u64 = 5_000_000;
 
 /// An admitted read that has not run yet.
 #[derive(Clone, Debug)]
@@ -37,6 +37,9 @@ impl World {
         request: Request<Work>,
     ) -> CheckResult {
         self.note_transaction_step(host, &request);
+        if self.start_direct_step(host, id, &request)? {
+            return Ok(());
+        }
         let state = &self.hosts[host];
         let read = match state.permits.admit(state.clock.local(self.now), &request) {
             // The driver may always decline, for example if it has no open connection.

@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+
 use quorate_node::backup::BackupResult;
 use quorate_node::raft::LogRead;
 use quorate_node::shard::EngineCall;
-use quorate_node::{DialError, LogId};
+use quorate_node::{CommandId, DialError, DirectStep, LogId};
 
 use super::FailoverEvent;
 use super::backups::StoreRequest;
@@ -56,6 +57,8 @@ pub(crate) enum SimEvent {
     Task(ProcessId),
     /// A client's thread runs a read that the node's permits have admitted.
     DirectRead { process: ProcessId, read: Box<PendingDirectRead> },
+    /// A client's thread continues a step that it has started without the node.
+    DirectStep { process: ProcessId, id: CommandId, step: Box<DirectStep> },
     /// A request arrives at the backup store, even if its process has died.
     StoreRequest { process: ProcessId, request: Box<StoreRequest> },
     /// A response from the backup store arrives.

@@ -16,6 +16,7 @@ mod damage;
 mod deadlines;
 mod deliver;
 mod direct_reads;
+mod direct_steps;
 mod engines;
 mod event;
 mod failover;
@@ -338,6 +339,7 @@ impl World {
             | SimEvent::Files { process, .. }
             | SimEvent::Query { process, .. }
             | SimEvent::DirectRead { process, .. }
+            | SimEvent::DirectStep { process, .. }
             | SimEvent::LogRead { process, .. }
             | SimEvent::StoreReply { process, .. }
             | SimEvent::Task(process)
@@ -374,6 +376,9 @@ impl World {
             SimEvent::Query { process, log, call } => self.complete_query(process, log, *call)?,
             SimEvent::Task(process) => self.run_task(process)?,
             SimEvent::DirectRead { process, read } => self.complete_direct_read(process, *read)?,
+            SimEvent::DirectStep { process, id, step } => {
+                self.complete_direct_step(process, id, step)?
+            }
             SimEvent::StoreRequest { process, request } => {
                 self.on_store_request(process, *request)?
             }

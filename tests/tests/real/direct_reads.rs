@@ -68,7 +68,10 @@ fn statements_of_a_transaction_take_effect_once_on_whichever_thread_they_run() {
     let mut expected = 0;
     for begin in ["BEGIN", "BEGIN IMMEDIATE", "BEGIN CONCURRENT"] {
         eventually("a transaction runs directly", SETTLE_TIMEOUT, || {
-            let before = counter(node, "quorate_direct_calls_total ");
+            let counters = || {
+                ["calls", "steps"].map(|it| counter(node, &format!("quorate_direct_{it}_total ")))
+            };
+            let before = counters();
             let mut stream = Stream::at(&lab, node, &token);
             let short = "UPDATE t SET number = number + 1";
             for sql in [begin, short, slow, short, short, short, "COMMIT"] {
@@ -76,11 +79,11 @@ fn statements_of_a_transaction_take_effect_once_on_whichever_thread_they_run() {
             }
             expected += 10;
             assert_eq!(read(node, "SELECT sum(number) FROM t"), expected, "{begin}");
-            let direct = counter(node, "quorate_direct_calls_total ") - before;
-            if direct >= 4 || !supports_cached_reads(node) {
+            let (calls, steps) = (counters()[0] - before[0], counters()[1] - before[1]);
+            if calls >= 4 && steps >= 2 || !supports_cached_reads(node) {
                 Ok(())
             } else {
-                Err(format!("{direct} calls"))
+                Err(format!("{calls} calls, {steps} without the node"))
             }
         });
     }

@@ -10,7 +10,7 @@ use crate::engine::Work;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, LogId, NodeId};
 use crate::load::LoadTable;
 use crate::raft::{Entry, ReadId, UnreadableEntry};
-use crate::shard::{EngineResponse, RequestId};
+use crate::shard::{DirectStep, EngineResponse, RequestId};
 use crate::space::DiskSpace;
 use crate::sql::{Reply, Request};
 use crate::stats::{ProcessInfo, StatsDetail, Traffic};
@@ -30,6 +30,14 @@ pub enum Input {
         id: CommandId,
         /// The request, from [`Work::request`].
         request: Request<Work>,
+    },
+    /// A [direct step](crate::ReadPermits::start_step) that has not been answered. It gets exactly one
+    /// [`Output::SqlReply`](super::Output::SqlReply).
+    DirectStep {
+        /// As for [`Input::Sql`].
+        id: CommandId,
+        /// The step, as far as it has come.
+        step: Box<DirectStep>,
     },
     /// No client awaits this request any more. It is interrupted if that is possible, and still
     /// gets its reply.

@@ -1,4 +1,4 @@
-//! Reads that do not pass through the node.
+//! Reads, and steps of transactions, that do not pass through the node.
 //!
 //! The node publishes which copies may be read, and from which position. A driver keeps these
 //! [`ReadPermits`] where any thread can see them, and runs a read that they admit on the thread
@@ -17,10 +17,13 @@ use crate::Output;
 use crate::configuration::{Configuration, MAIN};
 use crate::engine::Work;
 use crate::ids::{LogId, NodeId};
-use crate::shard::{DirectRead, ReadPermit, shard_id};
+use crate::shard::{DirectRead, DirectStep, ReadPermit, RequestId, ShardRequest, shard_id};
 use crate::sql::{Op, Request};
 use crate::time::Time;
-use crate::{LocalPermit, PermitUpdate};
+use crate::{ClusterVersion, LocalPermit, PermitUpdate};
+
+/// The ids of direct steps start here. The router's own stay below it.
+const FIRST_STEP_ID: u64 = 1 << 48;
 
 /// The reads that a node allows its driver to run by itself. Initially there are none.
 #[derive(Default, Debug)]
@@ -76,6 +79,38 @@ impl ReadPermits {
         }
         let at_least = permit.position_for(consistency, is_current)?.index;
         Some(DirectRead { shard: shard_id(shard), epoch: permit.epoch(), at_least })
+    }
+
+    /// Starts `request` if it is a step of a transaction that is idle in a workspace of this node. `number`
+    /// returns one that it has not returned before in this process.
+    #[must_use]
+    pub fn start_step(
+        &self,
+        now: Time,
+        request: &Request<Work>,
+        number: impl FnOnce() -> u64,
+    ) -> Option<Box<DirectStep>> {
+        let Request { database, shard, op: op @ Op::Step(id, _), transaction, timeout } = request
+        else {
+            return None;
+        };
+        let table = self.copies.get(&id.shard.log)?.table.as_ref()?;
+        let config = self.configuration.as_ref()?;
+        let shard = config.shard(database, shard.as_deref().unwrap_or(MAIN))?;
+        // The router refuses or changes any other.
+        let is_plain = shard_id(shard) == id.shard
+            && id.user == transaction.user()
+            && config.cluster_version >= ClusterVersion::SAFE_DEFAULTS
+            && super::loads::check_loaded(config, database).is_ok()
+            && transaction.suspects.as_ref().is_none_or(|it| it.is_empty());
+        let request = is_plain.then(|| ShardRequest {
+            id: RequestId(FIRST_STEP_ID + number()),
+            op: op.clone(),
+            transaction: transaction.clone(),
+            deadline: now + *timeout,
+            arrived: now,
+        })?;
+        table.start(*id, request)
     }
 }
 

@@ -552,7 +552,6 @@ impl ShardHost {
             if let Some(index) = shard.take_unreadable() {
                 self.common.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
-            self.permits.set(log, shard.read_permit());
             let install = shard.next_restore_install();
             let used_stage = shard.take_used_stage();
             let restored = shard.copy().last_restored();
@@ -563,6 +562,8 @@ impl ShardHost {
             let short_of_space = shard.take_reclaim_request(self.space.next_request());
             let deadline = shard.next_timeout();
             let has_started = shard.policy().awaits_start && shard.log().is_established_leader();
+            shard.lend_table(deadline);
+            self.permits.set(log, shard.read_permit());
             self.common.shards.set_due(log, deadline);
             self.backups.activate(&self.common.view(cluster), log);
             if has_started && !self.duties.has_reported(log) {

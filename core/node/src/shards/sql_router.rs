@@ -54,7 +54,7 @@ use crate::context::{Context, View};
 use crate::engine::{SqlLimits, Work};
 use crate::ids::{ClusterId, CommandId, Index, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
-use crate::shard::{RequestId, ShardRequest, shard_id, too_many_snapshots};
+use crate::shard::{DirectStep, RequestId, ShardRequest, shard_id, too_many_snapshots};
 use crate::sql::{
     Applied, Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response,
     ServerProcess, ShardId, Statements,
@@ -267,12 +267,43 @@ impl SqlRouter {
 
     /// Admits a request and makes its first attempt, or answers that the node is busy.
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
-        let (log, op, mut transaction, timeout) = request;
-        let Some(memory) = self.admit(cx, requester, log, (&op, &transaction)) else {
+        let Some(memory) = self.admit(cx, requester, request.0, (&request.1, &request.2)) else {
             return self.respond(cx, requester, RequestError::Busy.into());
         };
         self.last_id += 1;
-        let (id, deadline) = (RequestId(self.last_id), cx.now + timeout);
+        let id = RequestId(self.last_id);
+        self.insert(cx.now, (id, requester), request, memory);
+        self.dispatch(cx, id);
+    }
+
+    /// Takes over a direct step, which its shard has begun.
+    pub(crate) fn adopt(&mut self, cx: &mut Context, command: CommandId, step: DirectStep) {
+        let ShardRequest { id, op, transaction, deadline, arrived } = step.request.clone();
+        let (now, log) = (cx.now, step.transaction.shard.log);
+        let memory = cx.node_config.request_memory.charge(op.bytes_with(&transaction));
+        let requester = SqlRequester::Local { id: command, shard: step.transaction.shard };
+        self.insert(
+            arrived,
+            (id, requester),
+            (log, op, transaction, deadline.since(arrived)),
+            memory,
+        );
+        self.set_location(now, id, SqlLocation::Local);
+        match cx.shards.touch(log) {
+            Some(shard) => shard.adopt(now, step),
+            None => self.fail(cx, id, RequestError::lost(Failover::OwnerChanged)),
+        }
+    }
+
+    /// Adds a request that has arrived at `now` to the table.
+    fn insert(
+        &mut self,
+        now: Time,
+        (id, requester): (RequestId, SqlRequester),
+        (log, op, mut transaction, timeout): RoutedRequest,
+        memory: Reservation,
+    ) {
+        let deadline = now + timeout;
         // The router makes a write safe to resend only if no one else takes care of its retries. A
         // peer does that for the writes that it forwards, and so does a client that keeps suspects.
         let is_own_write = op == Op::Write
@@ -284,13 +315,13 @@ impl SqlRouter {
             protection: if is_own_write { Protection::Wanted } else { Protection::None },
             log,
             op,
-            suspicion: Suspicion::take(cx.now, &mut transaction),
+            suspicion: Suspicion::take(now, &mut transaction),
             transaction,
-            arrived: cx.now,
-            progressed: cx.now,
+            arrived: now,
+            progressed: now,
             deadline,
             location: None,
-            next: cx.now,
+            next: now,
             owner_hint: None,
             unusable: BTreeSet::new(),
             maybe_applied: false,
@@ -300,7 +331,6 @@ impl SqlRouter {
         };
         self.pending.insert(id, pending);
         self.waiting.insert((deadline, id));
-        self.dispatch(cx, id);
     }
 
     /// Reserves memory for a request until it is answered. Returns `None` if the node is

@@ -27,6 +27,7 @@ mod databases;
 mod deferred;
 mod departures;
 mod direct_reads;
+mod direct_steps;
 mod duplicate_id;
 mod failures;
 mod forwarding;

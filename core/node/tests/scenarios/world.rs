@@ -152,7 +152,7 @@ pub(crate) struct World {
 pub(crate) const STEP: Duration = Duration::from_millis(1);
 
 impl Machine {
-    fn execute(&mut self, log: LogId, call: &EngineCall) -> Option<EngineResponse> {
+    pub(crate) fn execute(&mut self, log: LogId, call: &EngineCall) -> Option<EngineResponse> {
         if let EngineCallKind::Supervise(_) = call.kind {
             return Some(EngineResponse::Active {
                 writer: self.engine_is_working,
@@ -445,7 +445,7 @@ impl World {
         self.links.iter().find(|(_, pair)| joins(pair)).map(|(link, _)| *link)
     }
 
-    fn next_command_id(&mut self) -> CommandId {
+    pub(crate) fn next_command_id(&mut self) -> CommandId {
         self.next_command += 1;
         CommandId(self.next_command - 1)
     }

@@ -7,7 +7,6 @@ use super::locks::{Key, Need, Waiter};
 use super::steps::Private;
 use super::table::{Open, Phase, Place, Running, TransactionContext, Transactions};
 use crate::api::ShardRequest;
-use crate::environment::not_owner;
 use quorate_sql::{
     Home, Loss, Op, Position, Reply, RequestError, Response, TransactionId, TransactionKey,
     TransactionMode,
@@ -46,7 +45,7 @@ impl Transactions {
         // A retry takes the place of the earlier attempt, whose sender tries again if it still waits.
         let key = request.op.begins();
         match self.locks.replace(request, |waiter| waiter.request.op.begins() == key) {
-            Ok(earlier) => self.respond(earlier.id, not_owner(cx.raft)),
+            Ok(earlier) => self.respond(earlier.id, RequestError::NotOwner { owner: None }),
             Err(request) => {
                 // A replay is checked against all earlier writes, and may be about to write itself.
                 let needs_lock = matches!(request.op, Op::Resume(_))
@@ -86,8 +85,9 @@ impl Transactions {
         RequestError::lost(Loss::aborted("its client no longer waits for it to begin"))
     }
 
-    /// Opens the transaction of a `Begin` or `Resume` that can have its keys.
-    pub(super) fn begin(&mut self, cx: &TransactionContext, Waiter { request, needs, .. }: Waiter) {
+    /// Opens the transaction of a `Begin` or `Resume` that can have its keys. The log ends at `last`.
+    pub(super) fn begin(&mut self, cx: &TransactionContext, waiter: Waiter, last: Position) {
+        let Waiter { request, needs, .. } = waiter;
         let (mode, user) = (effective_mode(cx, &request.op), request.transaction.user());
         let resume =
             if let Op::Resume(resume) = &request.op { Some(Arc::clone(resume)) } else { None };
@@ -99,7 +99,6 @@ impl Transactions {
             return self.respond(request.id, RequestError::Busy);
         };
         self.count += 1;
-        let last = Position { index: cx.raft.last_index(), term: cx.raft.term() };
         let id = TransactionId { shard, home: Home::Owner(last), number: self.count, user };
         let (steps, grant) =
             (journal.steps().len() as u64, resume.as_ref().and_then(|it| it.grant));
@@ -132,7 +131,7 @@ impl Transactions {
         }
         let Some(open) = self.open.get_mut(&id) else { return };
         open.idle_since = cx.now;
-        let began = Reply::Began { transaction: id, at: cx.copy.position(), rows: Vec::new() };
+        let began = Reply::Began { transaction: id, at: cx.position, rows: Vec::new() };
         let response = Response { grant: open.client_grant(), ..began.into() };
         self.respond(request.id, response);
     }

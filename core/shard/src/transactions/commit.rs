@@ -11,7 +11,7 @@ use super::locks::{Key, Need};
 use super::profiles::shape_of;
 use super::table::{Action, Open, Phase, Running, TransactionContext, Transactions};
 use crate::api::{RequestId, ShardLimits, ShardRequest};
-use crate::environment::{Environment, write_quorum_error};
+use crate::environment::Environment;
 use crate::session::SessionTable;
 use quorate_engine::{Fingerprint, Work};
 use quorate_raft::Raft;
@@ -30,11 +30,11 @@ impl Transactions {
     ) {
         let Some(private) = self.private(id).filter(|private| private.has_written) else {
             self.learn_outcome(cx, id, false);
-            self.end(cx, id, End::Unchanged(cx.copy.position()));
+            self.end(cx, id, End::Unchanged(cx.position));
             return self.actions.push_back(Action::Confirm(request));
         };
         if self.holds_lock(id) {
-            return match write_quorum_error(cx.raft, cx.policy, cx.now) {
+            return match (cx.quorum_error)() {
                 Some(error) => self.respond(request.id, error),
                 None => self.submit_commit(cx, id, request),
             };
@@ -68,7 +68,7 @@ impl Transactions {
         let mut transaction = Work::default().on_behalf_of(&request.transaction).after(journal);
         transaction.may_insert = open.may_insert;
         let commit = self.describe_commit(id, open, is_exact);
-        self.commits.add(commit, cx.copy.position().index, cx.limits.commits_remembered_max);
+        self.commits.add(commit, cx.position.index, cx.limits.commits_remembered_max);
         self.enqueued.insert(request.id, id);
         self.actions.push_back(Action::Write(ShardRequest { transaction, ..request }));
         self.set_committing(cx, id);
@@ -163,7 +163,7 @@ impl Transactions {
         cx: &TransactionContext,
         id: TransactionId,
         commit: RequestId,
-        mut error: RequestError,
+        error: RequestError,
     ) {
         // Such a commit has missed its deadline, but continues.
         if error != RequestError::OutcomeUnknown {
@@ -171,7 +171,7 @@ impl Transactions {
             self.end_if_lost(cx, id);
             // The next owner could not tell that it has not committed.
             if !self.open.contains_key(&id) {
-                error = self.history.error(cx.raft, id, false);
+                return self.actions.push_back(Action::Dismiss(id, commit, Op::Rollback(id)));
             }
         }
         self.respond(commit, error);

@@ -25,28 +25,16 @@ enum Limit {
 
 /// The facts about a shard whose change can end transactions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Conditions {
+pub(crate) struct Conditions {
     /// The term in which this replica leads.
-    term: Option<Term>,
+    pub term: Option<Term>,
     /// The epoch in which the copy is open.
-    epoch: Option<u64>,
-    rights: WriteRights,
-    is_sealed: bool,
-    is_transferring: bool,
-    is_draining: bool,
-}
-
-impl Conditions {
-    fn of(cx: &TransactionContext) -> Self {
-        Self {
-            term: cx.raft.is_leader().then(|| cx.raft.term()),
-            epoch: cx.copy.is_open().then(|| cx.copy.epoch()),
-            rights: cx.policy.rights(),
-            is_sealed: cx.is_sealed,
-            is_transferring: cx.raft.is_transferring(),
-            is_draining: cx.is_draining,
-        }
-    }
+    pub epoch: Option<u64>,
+    pub rights: WriteRights,
+    pub is_sealed: bool,
+    pub is_transferring: bool,
+    /// Whether a leadership transfer or a restore waits for the open transactions.
+    pub is_draining: bool,
 }
 
 impl Transactions {
@@ -67,7 +55,7 @@ impl Transactions {
     }
 
     pub(super) fn scan_if_due(&mut self, cx: &TransactionContext) {
-        let conditions = Conditions::of(cx);
+        let conditions = cx.conditions;
         if self.next_scan.is_some_and(|(at, assumed)| cx.now < at && assumed == conditions) {
             return;
         }
@@ -97,7 +85,7 @@ impl Transactions {
         let limits = cx.limits;
         let age = (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout));
         // A handover or a restore does not wait any longer for signs of life.
-        let idle_max = match cx.is_draining && self.holds_lock(id) {
+        let idle_max = match cx.conditions.is_draining && self.holds_lock(id) {
             true => limits.interactive_idle_timeout.min(limits.abandoned_timeout),
             false => limits.abandoned_timeout,
         };
@@ -135,7 +123,9 @@ impl Transactions {
             let closed =
                 "its read snapshot ended because the copy was restored, resynced or reopened";
             return match reached {
-                _ if !cx.copy.is_open() && matches!(open.place, Place::Snapshot(_, Some(_))) => {
+                _ if cx.conditions.epoch.is_none()
+                    && matches!(open.place, Place::Snapshot(_, Some(_))) =>
+                {
                     Some(Loss::aborted(closed))
                 }
                 Some(Limit::Age(limit)) => Some(snapshot_expired("age", limit)),
@@ -143,17 +133,17 @@ impl Transactions {
                 Some(Limit::Request) | None => None,
             };
         };
-        let conditions = Conditions::of(cx);
+        let conditions = cx.conditions;
         if conditions.term != Some(term) {
             return Some(Failover::OwnerChanged.into());
         }
-        if conditions.epoch != Some(open.epoch) {
+        if conditions.epoch != open.epoch {
             return Some(Failover::CopyFailed.into());
         }
-        if cx.is_sealed {
+        if conditions.is_sealed {
             return Some(Loss::aborted("the shard is being moved to another cluster"));
         }
-        if self.holds_lock(id) && cx.raft.is_transferring() {
+        if self.holds_lock(id) && conditions.is_transferring {
             return Some(Failover::OwnerTransferring.into());
         }
         Some(match reached? {

@@ -104,7 +104,7 @@ impl Transactions {
         let (Some(private), Some(Running { request, .. })) = (open.private(), &open.running) else {
             return;
         };
-        let is_unchanged = private.at == Some(cx.copy.position());
+        let is_unchanged = private.at == Some(cx.position);
         if private.is_incomplete && !is_unchanged {
             self.actions.push_back(Action::Rollback);
             return self.fail_escalation(cx, id, SqlError::unrecorded_conflict());

@@ -22,6 +22,7 @@
 //! | [`waits`] | How long they wait, and when a holder loses its keys |
 //! | [`commits`] | What the latest commits change, which a snapshot may lack |
 //! | [`steps`], [`escalation`], [`commit`] | The way of a request through the workspace or the writer |
+//! | [`direct`] | Steps that a client's thread runs while the node does not use the table |
 //! | [`profiles`] | Predictions, which affect only when keys are taken |
 //! | [`grace`] | The time in which a new owner admits only former holders of the lock |
 //!
@@ -48,6 +49,7 @@ mod begin;
 mod commit;
 mod commits;
 mod deadlines;
+mod direct;
 mod escalation;
 mod grace;
 mod history;
@@ -60,6 +62,7 @@ mod table;
 mod waits;
 
 pub use activity::OpenTransaction;
+pub(super) use deadlines::Conditions;
 pub(super) use grace::Grace;
 pub use shares::SnapshotShares;
 pub use snapshots::too_many_snapshots;

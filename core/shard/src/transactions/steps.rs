@@ -218,7 +218,7 @@ impl Transactions {
         let Some(open) = self.open.get_mut(&id) else { unreachable!("{id} is open") };
         let (is_replayable, may_insert) = (open.connection.is_some(), open.may_insert);
         let Some(private) = open.private_mut() else { unreachable!("{id} has a workspace") };
-        let fresh = private.needed.max(cx.copy.submitted_index());
+        let fresh = private.needed.max(cx.submitted);
         let index = private.workspace.is_none().then_some(fresh);
         let key = *private.workspace.get_or_insert_with(|| {
             self.count += 1;
@@ -236,7 +236,7 @@ impl Transactions {
             None => request.transaction.clone(),
         };
         step.may_insert = may_insert;
-        let limits = step.limits(&cx.limits.sql_limits(cx.policy, cx.raft.term()));
+        let limits = step.limits(&cx.limits.sql_limits(cx.policy, id.term().unwrap_or_default()));
         let effect_bytes = limits.effect_bytes.min(cx.limits.workspace_bytes_max);
         let time_ms = match u64::try_from(cx.limits.lock_in_workspace_time.as_millis()) {
             Ok(time_ms) if is_firm => limits.time_ms.min(time_ms),

@@ -12,7 +12,6 @@ use super::profiles::Profiles;
 use super::steps::Private;
 use crate::activity::{summarize, summary};
 use crate::api::{RequestId, ShardLimits, ShardPolicy, ShardRequest};
-use crate::copy::LocalCopy;
 use crate::reads::Read;
 use quorate_configuration::Caller;
 use quorate_engine::{PrivateStep, SnapshotKey, Work, WriteRights};
@@ -28,23 +27,26 @@ use quorate_sql::{
 #[derive(Clone, Copy)]
 pub(crate) struct TransactionContext<'a> {
     pub now: Time,
-    pub raft: &'a Raft,
     pub limits: &'a ShardLimits,
     pub policy: &'a ShardPolicy,
-    pub copy: &'a LocalCopy,
-    pub is_sealed: bool,
+    pub conditions: Conditions,
+    /// The copy's position, and the last entry that its engine has been given.
+    pub position: Position,
+    pub submitted: Index,
     /// Whether the engine's writer accepts another call.
     pub can_call_engine: bool,
-    /// Whether a leadership transfer or a restore waits for the open transactions.
-    pub is_draining: bool,
     /// The end of the [grace period](super::grace).
     pub grace_end: Time,
+    /// The error for a commit, if too few voters are reachable.
+    pub quorum_error: &'a dyn Fn() -> Option<RequestError>,
 }
 
 /// What the shard must do for the table, in order and before it makes any other engine call.
 #[derive(Debug)]
 pub(crate) enum Action {
     Respond(RequestId, Response),
+    /// Answer a request of this transaction with [`Transactions::ended_error`].
+    Dismiss(TransactionId, RequestId, Op),
     /// Begin a transaction in the engine's writer.
     Begin(TransactionId),
     /// Run statements in the writer's transaction.
@@ -160,7 +162,7 @@ pub(super) struct Open {
     pub last_sql: String,
     pub begun: Time,
     /// The copy's epoch at that time.
-    pub epoch: u64,
+    pub epoch: Option<u64>,
     /// Whether the owner has had the right to insert since. The transaction keeps it, so that it can
     /// finish before the shard moves to a new static owner.
     pub may_insert: bool,
@@ -193,8 +195,8 @@ impl Open {
             client: begin.transaction.client,
             last_sql: summary(&begin.op, &begin.transaction),
             begun: cx.now,
-            epoch: cx.copy.epoch(),
-            may_insert: cx.policy.rights() == WriteRights::Owner,
+            epoch: cx.conditions.epoch,
+            may_insert: cx.conditions.rights == WriteRights::Owner,
             connection: begin.transaction.connection,
             disconnected: None,
             grant: None,
@@ -282,6 +284,8 @@ pub(crate) struct Transactions {
     pub(super) next_check: Option<Time>,
     /// When a waiter has last reached one.
     pub(super) last_timeout: Option<Time>,
+    /// The [direct steps](crate::DirectStep) that the node does not know of, and their responses.
+    pub(crate) direct: BTreeMap<RequestId, Option<Response>>,
     pub(super) counters: TransactionCounters,
     pub(super) actions: VecDeque<Action>,
 }
@@ -517,8 +521,10 @@ impl Transactions {
                 self.retries.insert(request.id, request);
             } else if is_repeatable {
                 self.actions.push_back(Action::Retry(request));
+            } else if self.is_committing(id) {
+                self.respond(request.id, RequestError::OutcomeUnknown);
             } else {
-                self.respond(request.id, self.ended_error(cx.raft, id, &request.op));
+                self.actions.push_back(Action::Dismiss(id, request.id, request.op));
             }
         }
     }

@@ -15,7 +15,9 @@ use crate::api::{RequestId, ShardLimits, ShardRequest};
 use quorate_engine::Fingerprint;
 use quorate_raft::marks::sometimes;
 use quorate_raft::time::Time;
-use quorate_sql::{Failover, Grant, Loss, Op, RequestError, TransactionId, resized_table};
+use quorate_sql::{
+    Failover, Grant, Loss, Op, Position, RequestError, TransactionId, resized_table,
+};
 
 /// How often the waiters and their blockers are checked against their time limits.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
@@ -34,6 +36,9 @@ pub(crate) struct Gate {
     pub is_ordered: bool,
     /// Whether a long batch is running, which counts as holding the lock.
     pub is_working: bool,
+    pub has_lease: bool,
+    /// The last index of the log, with the current term.
+    pub last: Position,
 }
 
 impl Transactions {
@@ -123,7 +128,7 @@ impl Transactions {
             // miss its turn at the next one.
             let is_reader = |id| self.open.get(&id).is_some_and(|open| !open.is_firm());
             match waiter.transaction() {
-                Some(id) => waiter.writes() && (cx.now < cx.raft.lease_end() || !is_reader(id)),
+                Some(id) => waiter.writes() && (gate.has_lease || !is_reader(id)),
                 None => !is_lazy,
             }
         };
@@ -147,7 +152,9 @@ impl Transactions {
                 self.take_keys(cx, id, &waiter.needs);
                 self.resume_request(cx, id, false);
             }
-            (Exit::Granted, None) if waiter.request.op.begins().is_some() => self.begin(cx, waiter),
+            (Exit::Granted, None) if waiter.request.op.begins().is_some() => {
+                self.begin(cx, waiter, gate.last)
+            }
             (Exit::Granted, None) => self.actions.push_back(Action::Write(waiter.request)),
             // If the transactions really depend on each other, exactly one of them then has a conflict.
             (Exit::Deadlock, id) => {
@@ -172,7 +179,7 @@ impl Transactions {
             open.private_mut().into_iter().for_each(|it| it.needed = self.commits.horizon());
         }
         if needs.contains(&Need::Take(Key::Shard)) {
-            let is_early = self.commits.has_any_after(cx.copy.submitted_index());
+            let is_early = self.commits.has_any_after(cx.submitted);
             sometimes!(is_early, LockHandedOn);
             self.counters.lock_handovers += u64::from(is_early);
             self.actions.push_back(Action::LockTaken);
@@ -277,7 +284,7 @@ impl Transactions {
     fn awaits_commit(&self, cx: &TransactionContext, id: TransactionId) -> bool {
         let blocker = self.locks.waiter_of(id).and_then(|waiter| waiter.blocker);
         self.is_committing(blocker.unwrap_or(id))
-            || self.private(id).is_some_and(|private| private.needed > cx.copy.submitted_index())
+            || self.private(id).is_some_and(|private| private.needed > cx.submitted)
     }
 
     /// The idle rule: when `holder` loses the keys for which a request waits, and why. `is_needed` says

@@ -64,6 +64,8 @@ impl Writer {
             admits_transactions: is_current && !is_interrupted,
             is_ordered: is_current && is_listed && can_write,
             is_working,
+            has_lease: cx.env.now < cx.raft.lease_end(),
+            last: Position { index: cx.raft.last_index(), term: cx.raft.term() },
         }
     }
 

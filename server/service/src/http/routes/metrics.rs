@@ -22,7 +22,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_sqlite::tenant;
 use quorate_system::metrics::{
-    COMMIT_SECONDS, DIRECT_CALLS, DIRECT_READS, FEED_LAG_SECONDS, FSYNC_SECONDS, OWNER_ELECTIONS,
+    COMMIT_SECONDS, DIRECT_CALLS, DIRECT_READS, DIRECT_STEPS, FEED_LAG_SECONDS, FSYNC_SECONDS,
+    OWNER_ELECTIONS,
 };
 
 use crate::api::view::StatusView;
@@ -77,6 +78,8 @@ fn register_io_metrics(registry: &mut Registry) {
     );
     let help = "Statements, starts and ends of transactions that ran without a change of thread";
     registry.register("direct_calls", help, DIRECT_CALLS.clone());
+    let help = "Statements of open transactions that were answered without the node's lock";
+    registry.register("direct_steps", help, DIRECT_STEPS.clone());
 }
 
 /// The samples of one metric family, as labels and value.
