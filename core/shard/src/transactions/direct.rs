@@ -26,7 +26,8 @@ impl Transactions {
     ) -> Option<(Option<Index>, Read)> {
         let own = request.id;
         self.direct.insert(own, None);
-        self.offer(cx, id, request);
+        let ended = self.offer(cx, id, request);
+        self.actions.extend(ended.map(|request| Action::Dismiss(id, own, request.op)));
         self.drive(cx);
         let is_own = |it: &mut Action| matches!(it, Action::PrivateStep(_, read) if read.id == own);
         let Action::PrivateStep(index, read) = self.actions.pop_back_if(is_own)? else {
