@@ -63,10 +63,13 @@ impl Discovery {
     /// The recently announced nodes that a node in `cluster` should dial.
     pub(crate) fn dial_candidates(
         &self,
+        now: Time,
         cluster: Option<ClusterId>,
     ) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         // A member does not dial nodes without a cluster; they dial the member.
-        let wanted = move |s: &Sighting| cluster.is_none() || s.cluster.is_some();
+        let wanted = move |s: &Sighting| {
+            now.since(s.last_seen) <= SIGHTING_TTL && (cluster.is_none() || s.cluster.is_some())
+        };
         self.sightings.iter().filter(move |(_, s)| wanted(s)).map(|(id, s)| (*id, s.address))
     }
 
@@ -323,9 +326,19 @@ mod tests {
                 let announce = Announce { group, node: NodeId(id), cluster, address, seeking };
                 discovery.record_sighting(&node.context(), &announce, address);
             }
-            seen.extend(discovery.dial_candidates(None).map(|(id, _)| id.0));
+            seen.extend(discovery.dial_candidates(node.now, None).map(|(id, _)| id.0));
             node.now = node.now + SIGHTING_TTL / 3;
         }
         assert_eq!(seen, [2, 2, 2, 2, 3, 3]);
+    }
+
+    #[test]
+    fn node_that_no_longer_announces_itself_is_not_dialled() {
+        let (mut node, mut discovery) = (LocalNode::fixture(), Discovery::default());
+        let (group, address) = (wire::group_hash("demo"), node.options.addresses.node);
+        let announce = Announce { group, node: NodeId(2), cluster: None, address, seeking: true };
+        discovery.record_sighting(&node.context(), &announce, address);
+        let count = |age| discovery.dial_candidates(node.now + age, None).count();
+        assert_eq!([SIGHTING_TTL, SIGHTING_TTL * 2].map(count), [1, 0]);
     }
 }

@@ -305,7 +305,7 @@ fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
         let known = candidates.entry(addr).or_insert((source, node));
         known.0 = known.0.min(source);
     };
-    for (node, sighting) in discovery.dial_candidates(cx.identity.cluster) {
+    for (node, sighting) in discovery.dial_candidates(cx.now, cx.identity.cluster) {
         add(AddressSource::Announcement, sighting, Some(node));
     }
     for seed in &cx.options.seeds {
