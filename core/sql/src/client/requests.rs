@@ -181,9 +181,9 @@ impl Client {
             }
             // The owner is reachable, so wait in its queue for as long as possible.
             _ if pending.last_error == Some(RequestError::Busy) => until_margin,
-            // A step of a transaction cannot be retried on another server, so it gets all of the
-            // remaining time.
-            Op::Step(..) => timeout,
+            // A step of a transaction cannot be retried on another server, so it gets the remaining
+            // time. If it waits for the lock, `Busy` must arrive before the client gives up.
+            Op::Step(..) => until_margin,
             // So does a statement that cannot be split, such as `CREATE INDEX`.
             _ if is_indivisible => until_margin,
             // These wait in the owner's queue. Allow half of the remaining time, and keep the rest

@@ -430,3 +430,15 @@ fn explore_all(seeds: std::ops::Range<u64>) {
         assert!(runs > 25, "{name} in {runs} runs");
     }
 }
+
+#[test]
+fn step_ends_at_its_server_before_the_client_gives_up_the_transaction() {
+    let mut world = World::of(3);
+    let begun = world.request_ok(world.begin(), 0);
+    let id = world.response(begun).transaction.expect("an id");
+    world.request(world.step(id), 1, 8000);
+    let Some((_, ToServer::Sql { request, .. })) = world.to_servers.back() else {
+        panic!("no step")
+    };
+    assert_eq!(request.timeout, Duration::from_secs(7));
+}
