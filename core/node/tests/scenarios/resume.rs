@@ -235,6 +235,19 @@ fn transaction_that_has_only_read_is_resumed_and_can_then_write() {
 }
 
 #[test]
+fn concurrent_transactions_stay_concurrent_when_they_are_resumed() {
+    let mut db = Clients::new();
+    let lost =
+        [1, 2].map(|key| Recorded::in_mode(&mut db.world, db.at, Concurrent, &[add(key, key)]));
+    db.world.kill(db.owner);
+    db.world.run(SECOND * 3);
+    let resumed = lost.map(|it| began(&it.resume(&mut db.world, db.at)));
+    assert_eq!(db.step(resumed[0], select(1)), Ok(Some(2)));
+    resumed.into_iter().rev().for_each(|txn| db.commit(txn));
+    assert_eq!(db.rows(), [(1, 2), (2, 3)]);
+}
+
+#[test]
 fn resumed_transaction_never_takes_the_rowid_of_another() {
     for is_committed in [true, false] {
         let (mut world, log, owner, other) = owner_and_follower();

@@ -92,21 +92,24 @@ impl Transactions {
         let resume =
             if let Op::Resume(resume) = &request.op { Some(Arc::clone(resume)) } else { None };
         let journal = resume.as_ref().map(|it| it.journal.clone()).unwrap_or_default();
+        let has_written = journal.steps().iter().any(|step| step.transaction.writes());
+        let grant = resume.as_ref().and_then(|it| it.grant);
+        // Later replays may continue from the rowids of a concurrent transaction that has a grant.
         let wants_lock = mode == TransactionMode::Exclusive
-            || journal.steps().iter().any(|step| step.transaction.writes());
+            || has_written && (mode != TransactionMode::Concurrent || grant.is_some());
         let has_room = wants_lock || self.has_room_for(user, cx.limits.transactions_max);
         let (Some(shard), true) = (cx.policy.shard, has_room) else {
             return self.respond(request.id, RequestError::Busy);
         };
         self.count += 1;
         let id = TransactionId { shard, home: Home::Owner(last), number: self.count, user };
-        let (steps, grant) =
-            (journal.steps().len() as u64, resume.as_ref().and_then(|it| it.grant));
+        let steps = journal.steps().len() as u64;
         self.journal_bytes += journal.bytes();
         let mut private = Box::<Private>::default();
         (private.is_concurrent, private.wants_lock) =
             (mode == TransactionMode::Concurrent, wants_lock);
         (private.has_read, private.needs_writer) = (steps > 0, steps > 0);
+        private.has_written = has_written && !wants_lock;
         (private.journal, private.expects_write) = (Arc::new(journal), grant.is_some());
         self.open.insert(id, Open { steps, ..Open::new(cx, &request, Place::Workspace(private)) });
         self.changed.push_back(id);
@@ -125,8 +128,8 @@ impl Transactions {
         id: TransactionId,
         request: &ShardRequest,
     ) {
-        // A replay without statements has needed the lock only to be checked.
-        if self.private(id).is_some_and(|private| !private.wants_lock && !private.has_read) {
+        // Such a replay has needed the lock only to be checked.
+        if self.private(id).is_some_and(|it| !it.wants_lock && (it.is_concurrent || !it.has_read)) {
             self.drop_keys(id);
         }
         let Some(open) = self.open.get_mut(&id) else { return };

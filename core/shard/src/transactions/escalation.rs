@@ -88,7 +88,7 @@ impl Transactions {
         if running.request.op.begins().is_some() && private.journal.steps().is_empty() {
             return self.respond_began(cx, id, &running.request);
         }
-        // A replay that has only read may never write.
+        // A replay that has only read may never write, and a concurrent one needs no lock for that.
         if !private.wants_lock {
             return self.run_in_workspace(cx, id, running);
         }
