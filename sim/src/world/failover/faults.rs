@@ -103,13 +103,28 @@ impl World {
         }
     }
 
+    /// Sometimes kills the owner that has just committed a transaction for another client than its own.
+    /// Only the log can then tell the next owner about that.
+    pub(super) fn aim_fault_at_shared_commit(&mut self, shard: ShardId) -> CheckResult {
+        let is_due =
+            self.fault_free.is_none() && self.failover.as_mut().is_some_and(|it| it.rng.one_in(8));
+        match self.running_owner(shard) {
+            Some(host) if is_due => self.kill(host, false, Some(500 * MS)),
+            _ => Ok(()),
+        }
+    }
+
+    fn running_owner(&self, shard: ShardId) -> Option<usize> {
+        self.running().find_map(|(host, node)| {
+            let is_owner = node.shard(shard.log).is_some_and(|local| local.is_owner());
+            (is_owner && node.cluster() == Some(shard.cluster)).then_some(host)
+        })
+    }
+
     /// Resets a client's connections or, in runs with targeted crashes, kills the shard's owner or the
     /// client's server.
     pub(super) fn interrupt_transaction(&mut self, app: usize, shard: ShardId) -> CheckResult {
-        let owner = self.running().find_map(|(host, node)| {
-            let is_owner = node.shard(shard.log).is_some_and(|local| local.is_owner());
-            (is_owner && node.cluster() == Some(shard.cluster)).then_some(host)
-        });
+        let owner = self.running_owner(shard);
         let server =
             self.failover.as_ref().and_then(|it| self.host_of(it.apps[app].current_server?));
         if self.fault_free.is_some() {

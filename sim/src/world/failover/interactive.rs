@@ -237,6 +237,9 @@ impl World {
             && (app_index != transfer.home || failover.rng.one_in(3))
         {
             failover.repeated_commits.extend(transfer.transaction);
+            if let (Some(id), false) = (transfer.transaction, app_index == transfer.home) {
+                self.aim_fault_at_shared_commit(id.shard)?;
+            }
             (transfer.stage, transfer.call) = (Stage::RepeatedCommit, transfer.call.repeated());
             return self.continue_app_transfer(transfer.home, transfer);
         }
