@@ -350,8 +350,9 @@ impl Backups {
         if !may_upload {
             return archiver.cancel_retry();
         }
-        let (op, upkeep) =
-            (archiver.next(cx.now, wall, config), archiver.next_upkeep(cx.now, wall));
+        // Upkeep waits until the latest manifest is stored, so it must come before that is renewed.
+        let upkeep = archiver.next_upkeep(cx.now, wall);
+        let op = archiver.next(cx.now, wall, config);
         op.into_iter().for_each(|op| self.call(cx, Caller::Manifests(term), op));
         upkeep.into_iter().for_each(|op| self.call(cx, Caller::Upkeep(term), op));
     }

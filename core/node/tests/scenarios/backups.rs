@@ -403,6 +403,16 @@ fn pruning_keeps_the_whole_retention_period() {
 }
 
 #[test]
+fn manifests_are_pruned_however_often_they_are_renewed() {
+    let (mut world, _) = backed_up(1, |machine| {
+        let settings = machine.config.backup.as_mut().unwrap();
+        (settings.snapshot_interval, settings.retention) = (settings.interval / 2, SECOND * 5);
+    });
+    world.run(SECOND * 30);
+    assert!(world.store.manifests.len() <= 10, "{}", world.store.manifests.len());
+}
+
+#[test]
 fn failure_of_a_pruning_that_is_no_longer_due_is_forgotten() {
     let (mut world, _) = backed_up(1, |machine| {
         let settings = machine.config.backup.as_mut().unwrap();
