@@ -112,6 +112,17 @@ fn restart(
     if shard.awaits_content() {
         shard.placements.clone_from(&old.shard.placements);
     }
+    // The plan has counted on a master for the upload. A list of lost servers would never get another.
+    let is_master = |node: &NodeId| old.database.role_of(&config.servers[node]) == Role::Master;
+    if is_upload
+        && config.cluster_version >= ClusterVersion::SAFE_DEFAULTS
+        && old.wanted_copies().is_none()
+        && !shard.copies.keys().any(|node| config.servers.contains_key(node) && is_master(node))
+        && let Some(master) = config.servers.keys().find(|it| !absent.contains(it) && is_master(it))
+    {
+        shard.copies.insert(*master, CopyStatus::Synchronizing);
+        lists::insert(&mut shard.placements, *master);
+    }
     if old.wanted_copies().is_some() {
         // Their copies are of no use now, so there is nothing to wait for.
         shard

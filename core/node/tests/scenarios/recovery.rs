@@ -2,6 +2,7 @@
 
 use super::corrupt_logs::corrupt_log;
 use super::*;
+use quorate_node::configuration::{ImportOrigin, RecoveredContent, ShardRecovery};
 use quorate_node::recovery::{BackupEnd, RecoveryError, RecoveryPlan, RecoveryRequest, Source};
 use quorate_node::sql::Position;
 
@@ -491,6 +492,25 @@ fn survivor_that_is_removed_no_longer_holds_up_writes() {
     assert_matches!(world.call(3, SECOND * 5, remove("n4")), CommandReply::Done { .. });
     world.run(SECOND);
     assert_done(&write(&mut world, 3, insert(4)));
+}
+
+#[test]
+fn shard_of_lost_servers_gets_a_master_although_its_backup_is_uploaded_to_a_replica() {
+    let (mut world, old) = placed(4, &with_replica("n3"), &["n0", "n1"]);
+    let (cluster, end) = (world.config(2).cluster.to_string(), world.shard(0, old).position());
+    lose(&mut world, &[0, 1]);
+    let backups = BTreeMap::from([(old, BackupEnd { cluster, end })]);
+    let request = RecoveryRequest { backups: backups.clone(), ..whole_cluster() };
+    let plan = plan_for(&mut world, 2, &request);
+    ask(&mut world, 2, RecoveryRequest { backups, ..approval(&plan) });
+    settle(&mut world);
+    let shard = &world.config(3).databases["demo"].shards["main"];
+    let (node, recovered) = (world.id(3), Some(RecoveredContent::Upload(77)));
+    let origin = ImportOrigin { node, recovered, ..shard.unfinished_recovery().unwrap() };
+    let shards = vec![ShardRecovery { log: shard.log, origin }];
+    change(&mut world, 2, ConfigCommand::RecoverShards { shards, absent: Default::default() });
+    let masters = world.config(2).shard("demo", "main").unwrap().masters();
+    assert_eq!(Vec::from_iter(masters.map(|(id, _)| id)), [world.id(2)]);
 }
 
 #[test]
