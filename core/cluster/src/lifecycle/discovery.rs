@@ -53,13 +53,18 @@ pub(crate) struct Discovery {
     pub next_announce: Time,
     /// When this node last answered a seeking node's announcement with its own.
     last_answer: Option<Time>,
-    /// The address in the last announcement that carried this node's own id.
-    pub duplicate_address: Option<SocketAddr>,
+    /// The address in the last announcement that carried this node's own id, and when that arrived.
+    duplicate: Option<(SocketAddr, Time)>,
     /// The first entries of a new cluster, until they are durable.
     bootstrap_log: Option<RecoveredLog>,
 }
 
 impl Discovery {
+    /// The address at which another process has recently announced this node's id.
+    pub(crate) fn duplicate_address(&self, now: Time) -> Option<SocketAddr> {
+        self.duplicate.filter(|(_, at)| now.since(*at) <= SIGHTING_TTL).map(|(address, _)| address)
+    }
+
     /// The recently announced nodes that a node in `cluster` should dial.
     pub(crate) fn dial_candidates(
         &self,
@@ -151,7 +156,7 @@ impl Discovery {
             // Either this node's own announcement or one from a clone of its data directory.
             let is_other = !dialer.is_own_address(address);
             if is_other {
-                self.duplicate_address = Some(address);
+                self.duplicate = Some((address, cx.now));
             }
             return is_other;
         }
@@ -340,5 +345,10 @@ mod tests {
         discovery.record_sighting(&node.context(), &announce, address);
         let count = |age| discovery.dial_candidates(node.now + age, None).count();
         assert_eq!([SIGHTING_TTL, SIGHTING_TTL * 2].map(count), [1, 0]);
+
+        // A damaged datagram may also carry this node's own id with a wrong address.
+        discovery.duplicate = Some((address, node.now));
+        let dials = |age| discovery.duplicate_address(node.now + age).is_some();
+        assert_eq!([SIGHTING_TTL, SIGHTING_TTL * 2].map(dials), [true, false]);
     }
 }

@@ -317,7 +317,7 @@ fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
     if let Some(server) = listed {
         add(AddressSource::Member, server.addresses.node, None);
     }
-    if let Some(duplicate) = discovery.duplicate_address {
+    if let Some(duplicate) = discovery.duplicate_address(cx.now) {
         add(AddressSource::Announcement, duplicate, None);
     }
     // Coordinators named by peers, which this node may not know otherwise.
