@@ -112,10 +112,10 @@ fn no_step_bypasses_an_owner_without_a_lease_or_another_request() {
     let mut step = start(&mut db, txn, select(1));
     assert!(try_start(&mut db, Op::Step(txn, 1), select(1)).is_none());
     assert_eq!(run(&mut db, &mut step), Some(Ok(Some(2))));
-    let others = Vec::from_iter((0..3).filter(|it| *it != db.at));
-    db.world.partition(&[db.at], &others);
-    let (at, log) = (db.at, db.log);
-    db.world.wait(SECOND * 2, |world| world.shard(at, log).log().lease_end() <= world.now);
-    assert!(db.world.leads(at, log));
-    assert!(try_start(&mut db, Op::Step(txn, 2), select(1)).is_none());
+    // Afterwards no time limit is due before the lease ends.
+    db.world.run(MOMENT);
+    assert_eq!(db.step(txn, select(1)), Ok(Some(2)));
+    // The node is paused, so it takes nothing back.
+    db.world.now = db.world.shard(db.at, db.log).log().lease_end();
+    assert!(try_start(&mut db, Op::Step(txn, 3), select(1)).is_none());
 }

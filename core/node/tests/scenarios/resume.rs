@@ -447,3 +447,16 @@ fn owner_that_returns_does_not_wait_for_the_write_that_it_has_lost() {
     let txn = db.begin(Immediate);
     assert_eq!(db.step(txn, select(1)), Ok(Some(1)));
 }
+
+#[test]
+fn replayable_insert_waits_for_a_commit_that_has_no_entry_yet() {
+    let mut db = Clients::new();
+    db.at = db.owner;
+    let first = db.begin_with(Immediate, &[append(1)]);
+    db.world.machines[db.at].engine = MOMENT * 2;
+    db.send_commit(first);
+    db.world.machines[db.at].engine = Duration::ZERO;
+    let second = db.begin(Immediate);
+    let insert = db.send_step(second, from_connection(1, append(2)));
+    assert_eq!(value_of(&db.reply(insert)), Ok(Some(4)));
+}
