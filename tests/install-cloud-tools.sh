@@ -81,3 +81,11 @@ if ! is_installed lint "${linters[@]}"; then
     micromamba create --quiet --yes --prefix "$directory/lint" --channel conda-forge "${linters[@]}"
     echo "${linters[*]}" >"$directory/lint/.installed"
 fi
+
+python_linters=(ruff==0.17.9 mypy==2.5.0)
+if ! is_installed python-lint "${python_linters[@]}"; then
+    python3 -m venv --clear "$directory/python-lint"
+    "$directory/python-lint/bin/pip" install --quiet --no-compile --disable-pip-version-check \
+        "${python_linters[@]}"
+    echo "${python_linters[*]}" >"$directory/python-lint/.installed"
+fi

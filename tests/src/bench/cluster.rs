@@ -47,8 +47,13 @@ impl Quorate {
 
     /// Waits for an owner and returns its number.
     pub(crate) fn leader(&self) -> usize {
+        self.owner("bench")
+    }
+
+    /// Like [`Self::leader`], for any database.
+    pub(crate) fn owner(&self, database: &str) -> usize {
         eventually("the shard has an owner", ELECTION_TIMEOUT, || {
-            let (_, database) = self.nodes[0].get("/db/bench")?;
+            let (_, database) = self.nodes[0].get(&format!("/db/{database}"))?;
             let owner = &database["shards"]["main"]["owner"];
             self.nodes.iter().position(|node| *owner == node.name).ok_or(database.to_string())
         })

@@ -18,6 +18,7 @@ mod soak;
 mod store;
 mod tenants;
 mod vectors;
+mod wide;
 mod writers;
 
 use std::time::Duration;
@@ -46,6 +47,10 @@ enum Command {
     ///
     /// Needs the Debian package postgresql. See docs/performance.md for the method.
     Postgres(postgres::Options),
+    /// Each feature through each interface at two sizes, compared with PostgreSQL and plain SQLite
+    ///
+    /// Needs the Debian packages postgresql and sqlite3. See docs/performance.md for the method.
+    Wide(wide::Options),
     /// Python's reads, transactions and a Django page through the client library, compared with PostgreSQL
     ///
     /// Needs the Debian package postgresql.
@@ -121,6 +126,7 @@ fn main() {
         Command::Scale(options) => scale::run(&options),
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Postgres(options) => postgres::run(&options),
+        Command::Wide(options) => wide::run(&options),
         Command::Library(options) => postgres::library::run(&options),
         Command::Import(options) => in_lab(|lab| postgres::import::run(lab, &options)),
         Command::Builds(options) => postgres::builds::run(&options),

@@ -10,7 +10,7 @@ pub(crate) mod import;
 pub(crate) mod library;
 mod measurement;
 mod pgbench;
-mod postgresql;
+pub(crate) mod postgresql;
 mod quorate;
 mod relay;
 mod results;
@@ -201,7 +201,7 @@ pub(crate) fn run(options: &Options) {
 }
 
 /// Returns the `chosen` values in their declared order, or all values if none was chosen.
-fn selected<T: ValueEnum + PartialEq>(chosen: &[T]) -> Vec<T> {
+pub(crate) fn selected<T: ValueEnum + PartialEq>(chosen: &[T]) -> Vec<T> {
     let all = T::value_variants().iter();
     all.filter(|value| chosen.is_empty() || chosen.contains(value)).cloned().collect()
 }

@@ -21,16 +21,17 @@ use super::{Deployment, Load, TIMEOUT, Variant, pgbench};
 /// The directory in which Debian installs each major version.
 const VERSIONS: &str = "/usr/lib/postgresql";
 /// The ports of the primary and the standbys.
-const PORTS: [u16; 3] = [5432, 5433, 5434];
+pub(crate) const PORTS: [u16; 3] = [5432, 5433, 5434];
 /// The first three settings give Quorate's durability. The others keep the data in the buffer pool,
-/// and checkpoints out of the measurements.
-const SETTINGS: [&str; 7] = [
+/// keep checkpoints out of the measurements, and let a transaction create thousands of tables.
+const SETTINGS: [&str; 8] = [
     "fsync=on",
     "synchronous_commit=on",
     "synchronous_standby_names=ANY 1 (*)",
     "shared_buffers=512MB",
     "max_wal_size=8GB",
     "checkpoint_timeout=1h",
+    "max_locks_per_transaction=1024",
     "unix_socket_directories=",
 ];
 
@@ -64,15 +65,20 @@ fn output(command: &mut Command) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-pub(super) struct Cluster<'a> {
+/// How a driver reaches the primary, and finds its tables in `schema`.
+pub(crate) fn connection_string(schema: &str) -> String {
+    format!("host=127.0.0.1 port={} user=postgres options=-csearch_path={schema}", PORTS[0])
+}
+
+pub(crate) struct Cluster<'a> {
     lab: &'a Lab,
     servers: Vec<Process>,
     _relay: Option<Relay>,
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts and loads the cluster. If `delayed`, the standbys reach the primary through a relay.
-    pub(super) fn start(lab: &'a Lab, delayed: bool) -> Self {
+    /// Starts the cluster. If `delayed`, the standbys reach the primary through a relay.
+    pub(crate) fn start_empty(lab: &'a Lab, delayed: bool) -> Self {
         fs::set_permissions(lab.path(""), fs::Permissions::from_mode(0o755)).expect("chmod");
         output(Command::new("install").args(["-d", "-o", "postgres"]).arg(lab.path("postgres")))
             .expect("create the directory");
@@ -97,8 +103,15 @@ impl<'a> Cluster<'a> {
             let sql = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
             cluster.psql(primary, sql).and_then(|n| if n == "2" { Ok(()) } else { Err(n) })
         });
+        cluster
+    }
+
+    /// Like [`Self::start_empty`], and loads pgbench's tables.
+    pub(super) fn start(lab: &'a Lab, delayed: bool) -> Self {
+        let (cluster, primary) = (Self::start_empty(lab, delayed), PORTS[0]);
         // Free space in each page allows heap-only updates from the start, as in a long run.
-        run("pgbench", primary, &format!("--initialize --fillfactor=95 -s {}", workload::SCALE));
+        let scale = format!("--scale={}", workload::SCALE);
+        cluster.tool("pgbench", primary, &["--initialize", "--fillfactor=95", &scale]);
         for sql in [
             workload::POSTGRES_TABLES,
             workload::COUNTER_SETUP[0],
@@ -163,8 +176,21 @@ impl<'a> Cluster<'a> {
     }
 
     /// Runs SQL or a command of `psql` at the primary.
-    pub(super) fn run(&self, sql: &str) -> String {
+    pub(crate) fn run(&self, sql: &str) -> String {
         self.psql(PORTS[0], sql).expect(sql)
+    }
+
+    /// Runs one of PostgreSQL's programs at the server on `port`, and returns its output.
+    pub(crate) fn tool(&self, name: &str, port: u16, args: &[&str]) -> String {
+        output(command(self.lab, name, port).args(args)).expect(name)
+    }
+
+    /// Waits until both standbys have applied the primary's log.
+    pub(crate) fn await_standbys(&self) {
+        let sql = "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_flush_lsn()";
+        eventually("the standbys catch up", TIMEOUT, || {
+            self.psql(PORTS[0], sql).and_then(|n| if n == "2" { Ok(()) } else { Err(n) })
+        });
     }
 
     fn psql(&self, port: u16, sql: &str) -> Result<String, String> {
