@@ -16,6 +16,7 @@ pub mod feed;
 pub mod lexer;
 pub mod limits;
 pub mod spool;
+pub mod temp;
 
 mod classify;
 mod error;

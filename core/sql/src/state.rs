@@ -24,7 +24,7 @@ pub struct ConnectionState {
     pub settings: u32,
     /// The value of `PRAGMA foreign_keys`. `None` uses the database's setting.
     pub foreign_keys: Option<bool>,
-    /// The committed temporary objects and their rows, encoded by the engine. Empty if none exist.
+    /// The committed temporary objects and their rows, as an [image](crate::temp). Empty if none exist.
     pub temp: Bytes,
     /// The functions and options of the client's application, if it has any.
     pub application: Option<Arc<Application>>,

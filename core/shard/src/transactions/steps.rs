@@ -81,7 +81,7 @@ fn suits_workspace(step: &Statements) -> bool {
     let uses_rows =
         |it: &Statement| it.describe || matches!(it.kind(), Query | With | Dml | Savepoint);
     step.unchanged_since.is_none()
-        && step.state.as_ref().is_none_or(|state| state.temp.is_empty())
+        && step.state.as_ref().is_none_or(|state| !quorate_sql::temp::has_objects(&state.temp))
         && step.statements().iter().all(uses_rows)
 }
 

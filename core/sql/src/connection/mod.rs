@@ -17,6 +17,7 @@ mod savepoints;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod withholding;
 
 use std::sync::Arc;
 
@@ -26,6 +27,7 @@ pub use self::batch::BatchError;
 pub use self::error::ConnectionError;
 use self::savepoints::Savepoints;
 use self::transaction::TransactionState;
+use self::withholding::Withholding;
 use crate::application::Application;
 use crate::{
     Column, ConnectionState, Consistency, ConsistencyToken, Op, Reply, RequestError, Response,
@@ -58,6 +60,8 @@ pub struct Connection {
     /// The state in the last response; see [`crate::StateChange`].
     #[serde(skip)]
     failed_with_changes: bool,
+    #[serde(skip)]
+    withholding: Withholding,
 }
 
 impl Connection {
@@ -154,10 +158,7 @@ impl Connection {
                 let rows = vec![vec![Value::Integer(on.into())]];
                 return Ok(Rows { columns, rows, ..Rows::default() });
             }
-            _ if self.is_writing() => {
-                return self.execute_all(transport, vec![statement]).await.map(first);
-            }
-            _ => return self.run_alone(transport, statement, kind).await.map(first),
+            _ => return self.run(transport, statement, kind).await,
         }
         Ok(Rows::default())
     }
@@ -175,11 +176,46 @@ impl Connection {
         if kind.controls_transaction() || kind == StatementKind::Savepoint {
             return Ok(Rows { description: Some(Box::default()), ..Rows::default() });
         }
-        let statements = vec![Statement { describe: true, ..statement }];
-        if self.is_writing() {
-            return self.execute_all(transport, statements).await.map(first);
+        self.run(transport, Statement { describe: true, ..statement }, kind).await
+    }
+
+    /// Sends one statement that controls nothing, without the temporary objects if possible.
+    async fn run(
+        &mut self,
+        transport: &mut impl Transport,
+        statement: Statement,
+        kind: StatementKind,
+    ) -> Result<Rows, ConnectionError> {
+        let request = Statements::new(vec![statement]);
+        if self.can_withhold(&request.statements()[0].sql)
+            && let Some(result) = Box::pin(self.run_withholding(transport, &request, kind)).await
+        {
+            return result;
         }
-        let request = Statements::new(statements);
+        self.run_request(transport, request, kind).await
+    }
+
+    async fn run_request(
+        &mut self,
+        transport: &mut impl Transport,
+        request: Statements,
+        kind: StatementKind,
+    ) -> Result<Rows, ConnectionError> {
+        if self.is_writing() {
+            self.step(transport, request).await.map(first)
+        } else if request.statements()[0].describe {
+            self.describe_alone(transport, request).await
+        } else {
+            self.run_alone(transport, request, kind).await.map(first)
+        }
+    }
+
+    /// Describes a statement in autocommit mode or in a read-only transaction.
+    async fn describe_alone(
+        &mut self,
+        transport: &mut impl Transport,
+        request: Statements,
+    ) -> Result<Rows, ConnectionError> {
         let described = match self.read(transport, request.clone()).await {
             // The copy may lag and lack a new column.
             Err(error) if is_prepare_error(&error) && !self.in_transaction() => {
@@ -194,10 +230,10 @@ impl Connection {
     async fn run_alone(
         &mut self,
         transport: &mut impl Transport,
-        statement: Statement,
+        request: Statements,
         kind: StatementKind,
     ) -> Result<Vec<Rows>, ConnectionError> {
-        let (request, only_reads) = (Statements::new(vec![statement]), self.in_transaction());
+        let only_reads = self.in_transaction();
         if !kind.may_only_read() {
             return match only_reads {
                 true => Err(ConnectionError::ReadOnlyTransaction),
@@ -272,14 +308,14 @@ impl Connection {
         reply.into_rows()
     }
 
-    /// Sends a request with the connection's state, and adopts what its response reports.
+    /// Sends a request with the connection's state unless it has one, and adopts what its response reports.
     async fn send(
         &mut self,
         transport: &mut impl Transport,
         op: Op,
         mut request: Statements,
     ) -> Reply {
-        if !request.statements().is_empty() {
+        if !request.statements().is_empty() && request.state.is_none() {
             request.state = Some(self.state.clone());
         }
         let response = transport.send(op, request).await;
@@ -287,12 +323,16 @@ impl Connection {
             open.pending_reads.on_step(&response);
         }
         let Response { reply, state, shard, .. } = response;
+        self.withholding.on_reply(&reply, &self.state.temp);
         self.failed_with_changes = state.as_ref().is_some_and(|state| state.failed_with_changes);
         // The counters of a pass that was undone must not reach the next one.
         let is_void =
             matches!(reply.error(), Some(RequestError::Sql(error)) if error.missing.is_some());
         if !is_void && let Some(change) = &state {
             self.state.apply(change);
+            if change.temp.is_some() {
+                self.withholding.on_new_image();
+            }
             if let TransactionState::Open(open) = &mut self.transaction {
                 open.violates_foreign_key = change.deferred_violation;
             }

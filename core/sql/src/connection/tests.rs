@@ -487,3 +487,36 @@ fn rollback_fails_unless_the_pending_commits_that_were_read_are_confirmed() {
         assert_eq!(fixture.run("ROLLBACK").0.is_ok(), !succeeds);
     }
 }
+
+#[test]
+fn temporary_objects_are_sent_only_with_statements_that_need_them() {
+    use crate::temp::{TempObject, WITHHELD};
+    let image_of = |name: &str| -> bytes::Bytes {
+        let (name, definition) = (name.to_owned(), format!("CREATE TABLE {name}(a)"));
+        let table: TempObject = TempObject { name, definition, columns: vec![], values: vec![] };
+        quorate_codec::encode(&vec![table]).into()
+    };
+    let mut it = Fixture::default();
+    for (name, other) in [("first", "second"), ("second", "first")] {
+        let change = StateChange { temp: Some(image_of(name)), ..StateChange::default() };
+        it.respond(with_state(Reply::Done { at: AT, rows: vec![Rows::default()] }, change));
+        it.ok("CREATE TEMP TABLE …", &[Op::Write]);
+        it.ok(&format!("DELETE FROM {other}"), &[Op::Write]);
+        assert_eq!(it.sent_state().temp, WITHHELD);
+        it.ok(&format!("DELETE FROM {name}"), &[Op::Write]);
+        assert_eq!(it.sent_state().temp, image_of(name));
+    }
+    let refusal = RequestError::from(SqlError::new(SqlErrorKind::Statement, 0, "no"));
+    it.respond(refusal).ok(INSERT, &[Op::Write, Op::Write]);
+    assert_eq!(it.sent_state().temp, image_of("second"), "the server has refused the first");
+
+    // An owner of release 0.3 reports no position, and would roll the transaction back.
+    for (at, expected) in [(Position::ZERO, image_of("second")), (AT, WITHHELD)] {
+        it.respond(Reply::Began { transaction: ID, at, rows: Vec::new() });
+        for sql in ["BEGIN", INSERT] {
+            it.run(sql).0.unwrap();
+        }
+        assert_eq!(it.sent_state().temp, expected);
+        it.run("ROLLBACK").0.unwrap();
+    }
+}

@@ -215,7 +215,7 @@ impl Connection {
         self.step(transport, Statements::new(statements)).await
     }
 
-    async fn step(
+    pub(super) async fn step(
         &mut self,
         transport: &mut impl Transport,
         request: Statements,

@@ -94,6 +94,8 @@ struct AuthorizerState {
     denial: Option<String>,
     /// Whether a function outside [`CHEAP_FUNCTIONS`] was compiled since the last reset.
     saw_costly_function: bool,
+    /// Whether the client's statement has run a pragma that may list temporary objects.
+    saw_listing: bool,
     /// The callback of [`Authorizer::observe_created_tables`], while that is running.
     table_observer: Option<TableObserver>,
 }
@@ -127,7 +129,7 @@ impl Authorizer {
         let mut state = self.state();
         state.info = StatementInfo::default();
         state.denial = None;
-        state.saw_costly_function = false;
+        (state.saw_costly_function, state.saw_listing) = (false, false);
     }
 
     /// The statement properties recorded since the last reset.
@@ -142,6 +144,12 @@ impl Authorizer {
             info.is_costly.get_or_init(|| ());
         }
         info.is_costly.get().is_some()
+    }
+
+    /// Whether the statement that has just run may have listed temporary objects. A view can do so
+    /// through the table of a pragma, which compiles that pragma each time that it is read.
+    pub(crate) fn saw_listing(&self) -> bool {
+        self.state().saw_listing
     }
 
     /// Takes the reason for the first denial since the last reset.
@@ -175,6 +183,11 @@ impl Authorizer {
         }
         if !state.enforcing {
             return Authorization::Allow;
+        }
+        if let AuthAction::Pragma { pragma_name, .. } = context.action {
+            // Full-text indexes and R-Trees run these two.
+            state.saw_listing |= !["data_version", "page_size"].contains(&pragma_name)
+                && !crate::ffi::memory::is_in_callback();
         }
         if let AuthAction::Analyze { table_name } = context.action
             && is_reserved(table_name)

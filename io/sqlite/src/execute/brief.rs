@@ -1,6 +1,7 @@
 //! Which steps may run as an [attempt](crate::ffi::brief), and how one that is cut short fails.
 
 use quorate_engine::Work;
+use quorate_sql::temp::has_objects;
 use quorate_sql::{SavepointCommand, SqlError, SqlErrorKind, Statement, StatementKind, Statements};
 
 use super::reader::checks_integrity;
@@ -49,6 +50,6 @@ fn changes_only_rows(step: &Statements) -> bool {
         && step
             .state
             .as_ref()
-            .is_none_or(|it| it.temp.is_empty() && Settings(it.settings).is_default())
+            .is_none_or(|it| !has_objects(&it.temp) && Settings(it.settings).is_default())
         && step.statements().iter().all(is_plain)
 }

@@ -7,6 +7,7 @@
 use std::ffi::CStr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_sql::temp::WITHHELD;
 use quorate_sql::{ConnectionState, Statement};
 use rusqlite::Connection;
 
@@ -87,6 +88,11 @@ impl Counters {
     /// The client's pragma settings.
     pub(crate) fn settings(&self) -> Settings {
         Settings(self.shared().client.as_ref().map_or(0, |client| client.settings))
+    }
+
+    /// Whether the client has [withheld](WITHHELD) its temporary objects.
+    pub(super) fn withholds_temp(&self) -> bool {
+        self.shared().client.as_ref().is_some_and(|client| client.temp == WITHHELD)
     }
 
     /// The scope in which the client's `statement` runs, if it needs one.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_engine::{Fault, InputSource, SqlLimits, StepResult, Work};
+use quorate_sql::temp::WITHHELD;
 use quorate_sql::{
     ConnectionState, Inputs, Outcome, Rows, SavepointCommand, SqlError, SqlErrorKind, StateChange,
     Statement, Statements,
@@ -56,6 +57,11 @@ impl InteractiveState {
             merge_settings: Vec::new(),
             savepoints: Vec::new(),
         }
+    }
+
+    /// Whether a virtual table may have buffered changes, so that no call can be an attempt.
+    pub(crate) fn has_series(&self) -> bool {
+        self.series.is_some()
     }
 
     /// Replaces the limits, and starts a new memory budget.
@@ -174,14 +180,20 @@ impl Executor {
         Ok(Outcome { result: failure.map_or(Ok(results), Err), state })
     }
 
-    /// Restores the client's temporary objects at its first step. A failure ends the transaction.
+    /// Restores the client's temporary objects at the first step that has them. A failure ends the transaction.
     fn adopt_temp_schema(
         &mut self,
         txn: &mut InteractiveState,
         state: &ConnectionState,
     ) -> Result<Option<SqlError>, Fault> {
-        if self.temp.in_use || matches!(self.temp.lifetime, TempLifetime::Connection(_)) {
+        if self.temp.in_use
+            || state.temp == WITHHELD
+            || matches!(self.temp.lifetime, TempLifetime::Connection(_))
+        {
             return Ok(None);
+        }
+        if let Err(error) = self.end_series(txn)? {
+            return Ok(Some(error));
         }
         self.watch.begin_at(txn.started, txn.limits.time_ms);
         let lifetime = TempLifetime::Connection(state.temp.clone());

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use quorate_engine::feed::FeedQuery;
 use quorate_engine::{Fault, Reader, SqlLimits, Work};
 use quorate_raft::ids::Index;
-use quorate_sql::{Outcome, Position, Rows, SqlErrorKind, StateChange};
+use quorate_sql::temp::has_objects;
+use quorate_sql::{ConnectionState, Outcome, Position, Rows, SqlErrorKind, StateChange};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -28,7 +30,8 @@ use crate::ffi::file::data_version;
 use crate::ffi::{brief, cached_reads, memory};
 use crate::files::integrity::check_integrity;
 use crate::files::open::{
-    self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
+    self, BEGIN, COMMIT, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
+    read_meta, run,
 };
 use crate::files::pins::WalPin;
 use crate::replicate::alter_column::AlterColumn;
@@ -89,6 +92,9 @@ pub struct SqliteReader {
     settings: Settings,
     /// Whether the current client's temporary objects exist, inside a savepoint.
     has_temp: bool,
+    /// The image of the temporary objects that outlast the query. They are dropped before one that
+    /// has another image, or none.
+    kept_temp: Bytes,
     /// Whether the current query is a [brief](Self::query_briefly) one.
     is_brief: bool,
     failed: bool,
@@ -129,6 +135,7 @@ impl SqliteReader {
             holds_snapshot: false,
             settings: Settings::default(),
             has_temp: false,
+            kept_temp: Bytes::new(),
             is_brief: false,
             failed: false,
         })
@@ -164,7 +171,7 @@ impl SqliteReader {
     pub fn may_be_brief(transaction: &Work) -> bool {
         transaction.bytes() + transaction.feed_query().map_or(0, FeedQuery::bytes)
             <= brief::REQUEST_BYTES
-            && transaction.state.as_ref().is_none_or(|state| state.temp.is_empty())
+            && transaction.state.as_ref().is_none_or(|state| !has_objects(&state.temp))
             && !transaction.statements().iter().any(|statement| checks_integrity(&statement.sql))
     }
 
@@ -327,26 +334,51 @@ impl SqliteReader {
         reloaded.map_err(fault)
     }
 
-    fn restore_temp(&mut self, image: &[u8]) -> Result<(), ExecError> {
-        if image.is_empty() {
+    fn restore_temp(&mut self, image: &Bytes) -> Result<(), ExecError> {
+        if !has_objects(image) || !self.kept_temp.is_empty() {
             return Ok(());
         }
         self.statements.authorizer.set_enforcing(false);
         self.watch.suspended(|| memory::unlimited(|| run(&self.conn, SAVEPOINT))).map_err(fault)?;
         self.has_temp = true;
         self.statements.clear(&self.conn);
-        temp_image::restore(&self.conn, &self.statements, image)
-    }
-
-    fn drop_temp(&mut self) -> rusqlite::Result<()> {
-        if std::mem::take(&mut self.has_temp) {
-            self.statements.clear(&self.conn);
-            if !self.conn.is_autocommit() {
-                run(&self.conn, ROLLBACK_TO)?;
-                run(&self.conn, RELEASE)?;
-            }
+        // A snapshot's transaction is never committed.
+        if temp_image::restore(&self.conn, &self.statements, image)? && !self.holds_snapshot {
+            // A copy, because the image may be a part of a much larger buffer.
+            self.kept_temp = Bytes::copy_from_slice(image);
         }
         Ok(())
+    }
+
+    /// Commits the objects that the query has restored if they are to be kept, or else drops them.
+    fn end_temp(&mut self) -> rusqlite::Result<()> {
+        if !std::mem::take(&mut self.has_temp) {
+            return Ok(());
+        }
+        if !self.kept_temp.is_empty() && !self.conn.is_autocommit() {
+            return run(&self.conn, COMMIT);
+        }
+        self.kept_temp.clear();
+        self.statements.clear(&self.conn);
+        if !self.conn.is_autocommit() {
+            run(&self.conn, ROLLBACK_TO)?;
+            run(&self.conn, RELEASE)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the kept objects unless they are those of `transaction`. Call before it begins.
+    fn drop_other_temp(&mut self, transaction: &Work) -> rusqlite::Result<()> {
+        let is_same = |state: &ConnectionState| state.temp == self.kept_temp;
+        if self.kept_temp.is_empty()
+            || !self.holds_snapshot && transaction.state.as_ref().is_some_and(is_same)
+        {
+            return Ok(());
+        }
+        self.kept_temp = Bytes::new();
+        self.statements.clear(&self.conn);
+        // A change of this pragma deletes the temporary database.
+        self.conn.execute_batch("PRAGMA temp_store = FILE; PRAGMA temp_store = DEFAULT")
     }
 
     fn run_statement(
@@ -387,6 +419,7 @@ impl SqliteReader {
         let rows = self
             .counters
             .track(&self.conn, false, || self.statements.run(&self.conn, &mut prepared, budget));
+        self.statements.check_withheld(&self.counters)?;
         let rows = self.check_brief(&info).and(rows)?;
         self.watch.check_deadline(limits.time_ms)?;
         Ok(rows)
@@ -433,7 +466,7 @@ impl SqliteReader {
             memory::limited(limits.memory_bytes, || self.run_transaction(transaction, limits));
         self.statements.authorizer.set_enforcing(false);
         self.watch.end();
-        self.drop_temp().map_err(fault)?;
+        self.end_temp().map_err(fault)?;
         outcome
     }
 
@@ -450,7 +483,8 @@ impl SqliteReader {
         let is_select = |statement: &quorate_sql::Statement| {
             first_word(&statement.sql).eq_ignore_ascii_case("select")
         };
-        let only_selects = transaction.statements().iter().all(is_select);
+        let only_selects =
+            transaction.statements().iter().all(is_select) && self.kept_temp.is_empty();
         let last_seen =
             self.last_seen.filter(|(meta, _)| only_selects && meta.at.index >= at_least);
         let Some((meta, version)) = last_seen else { return Ok(None) };
@@ -464,6 +498,7 @@ impl SqliteReader {
         limits: &SqlLimits,
         time: Duration,
     ) -> Result<(Position, Outcome), Fault> {
+        self.drop_other_temp(transaction).map_err(fault)?;
         if self.conn.is_autocommit() {
             run(&self.conn, BEGIN).map_err(fault)?;
         }

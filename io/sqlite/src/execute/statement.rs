@@ -11,6 +11,7 @@ use rusqlite::{CachedStatement, Connection, Error};
 
 use super::application::{ApplicationScope, CacheKeys};
 use super::authorizer::{Authorizer, StatementInfo};
+use super::counters::Counters;
 use super::describe::{describe, describe_write};
 pub(crate) use super::results::ResultBudget;
 use super::results::RowCollector;
@@ -212,6 +213,16 @@ impl StatementCache {
             failure.message = "the text contains no SQL statement".into();
         }
         mapped
+    }
+
+    /// Fails if the statement that has just run may have needed the temporary objects that its client
+    /// has withheld. The client then sends it again with them.
+    pub(super) fn check_withheld(&self, counters: &Counters) -> Result<(), ExecError> {
+        if self.authorizer.saw_listing() && counters.withholds_temp() {
+            let message = "the statement needs the connection's temporary objects";
+            return Err(refusal(SqlErrorKind::Statement, message));
+        }
+        Ok(())
     }
 
     /// Runs a statement to completion and collects its rows.

@@ -1,15 +1,14 @@
-//! The *image* of a connection's temporary objects: their definitions and rows, which the client
-//! keeps between requests.
+//! Saves and restores the [image](quorate_sql::temp) of a connection's temporary objects.
 //!
 //! An image comes from the client and is not trusted. Restoring it can only create objects in the
 //! `temp` schema and insert rows there, under the authorizer and the limits of the request.
 
 use bytes::Bytes;
 use quorate_sql::SqlErrorKind;
+use quorate_sql::temp::{StoredValue, TempObject, is_trigger};
 use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, ErrorCode, OptionalExtension as _, params_from_iter};
-use serde::{Deserialize, Serialize};
 
 use super::authorizer::is_reserved;
 use super::statement::StatementCache;
@@ -18,7 +17,7 @@ use crate::ffi::memory;
 use crate::replicate::tables::quoted;
 use quorate_sql::lexer;
 
-/// Maximum size of an image, which travels with each of the client's requests.
+/// Maximum size of an image, which travels with the requests that use it.
 const IMAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// How definitions in `sqlite_temp_schema` begin. The object's name follows.
@@ -31,46 +30,23 @@ const DEFINITION_PREFIXES: [&str; 6] = [
 /// SQLite creates this table together with the first `AUTOINCREMENT` table.
 const SEQUENCES: &str = "sqlite_sequence";
 
-/// A table, view, index or trigger. An image is a list of these, in order of creation.
-#[derive(Serialize, Deserialize)]
-struct TempObject {
-    name: String,
-    definition: String,
-    /// For a table, the columns that `values` fill, starting with the rowid if it has one.
-    columns: Vec<String>,
-    /// The values of all rows, one row after the other.
-    values: Vec<StoredValue>,
-}
-
-/// A value whose text need not be UTF-8.
-#[derive(Serialize, Deserialize)]
-enum StoredValue {
-    Null,
-    Integer(i64),
-    Real(f64),
-    Text(Vec<u8>),
-    Blob(Vec<u8>),
-}
-
-impl StoredValue {
-    fn new(value: ValueRef<'_>) -> Self {
-        match value {
-            ValueRef::Null => Self::Null,
-            ValueRef::Integer(number) => Self::Integer(number),
-            ValueRef::Real(number) => Self::Real(number),
-            ValueRef::Text(bytes) => Self::Text(bytes.to_vec()),
-            ValueRef::Blob(bytes) => Self::Blob(bytes.to_vec()),
-        }
+fn stored(value: ValueRef<'_>) -> StoredValue {
+    match value {
+        ValueRef::Null => StoredValue::Null,
+        ValueRef::Integer(number) => StoredValue::Integer(number),
+        ValueRef::Real(number) => StoredValue::Real(number),
+        ValueRef::Text(bytes) => StoredValue::Text(bytes.to_vec()),
+        ValueRef::Blob(bytes) => StoredValue::Blob(bytes.to_vec()),
     }
+}
 
-    fn as_value_ref(&self) -> ValueRef<'_> {
-        match self {
-            Self::Null => ValueRef::Null,
-            Self::Integer(number) => ValueRef::Integer(*number),
-            Self::Real(number) => ValueRef::Real(*number),
-            Self::Text(bytes) => ValueRef::Text(bytes),
-            Self::Blob(bytes) => ValueRef::Blob(bytes),
-        }
+fn borrowed(value: &StoredValue) -> ValueRef<'_> {
+    match value {
+        StoredValue::Null => ValueRef::Null,
+        StoredValue::Integer(number) => ValueRef::Integer(*number),
+        StoredValue::Real(number) => ValueRef::Real(*number),
+        StoredValue::Text(bytes) => ValueRef::Text(bytes),
+        StoredValue::Blob(bytes) => ValueRef::Blob(bytes),
     }
 }
 
@@ -125,7 +101,7 @@ fn read_objects(conn: &Connection) -> rusqlite::Result<Option<Vec<TempObject>>> 
                     if bytes > IMAGE_BYTES_MAX {
                         return Ok(None);
                     }
-                    object.values.push(StoredValue::new(value));
+                    object.values.push(stored(value));
                 }
             }
         }
@@ -151,12 +127,13 @@ fn column_list(columns: &[String]) -> String {
     columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ")
 }
 
-/// Creates the objects of `image` in the open transaction. Leaves the authorizer enforcing.
+/// Creates the objects of `image` in the open transaction. Leaves the authorizer enforcing. Returns
+/// whether they depend on the image alone: a trigger is left out if its table has been dropped.
 pub(crate) fn restore(
     conn: &Connection,
     statements: &StatementCache,
     image: &[u8],
-) -> Result<(), ExecError> {
+) -> Result<bool, ExecError> {
     let objects: Vec<TempObject> = Some(image)
         .filter(|image| image.len() <= IMAGE_BYTES_MAX)
         .and_then(|image| quorate_codec::decode(image).ok())
@@ -177,7 +154,8 @@ pub(crate) fn restore(
     statements.authorizer.reset();
     let result = objects.iter().try_for_each(|object| restore_object(conn, statements, object));
     enforce(true)?;
-    result.and_then(|()| check_names(conn, statements))
+    result.and_then(|()| check_names(conn, statements))?;
+    Ok(!objects.iter().any(|object| is_trigger(&object.definition)))
 }
 
 fn restore_object(
@@ -207,7 +185,7 @@ fn restore_object(
         let sql = format!("INSERT OR ABORT INTO temp.{table}({list}) VALUES({parameters})");
         let mut insert = conn.prepare(&sql)?;
         values.chunks(columns.len()).try_for_each(|row| {
-            insert.execute(params_from_iter(row.iter().map(StoredValue::as_value_ref))).map(drop)
+            insert.execute(params_from_iter(row.iter().map(borrowed))).map(drop)
         })
     };
     match create() {

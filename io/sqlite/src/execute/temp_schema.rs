@@ -3,9 +3,11 @@
 //! They exist there only during one transaction, which is never committed on that connection: it is
 //! normalized, that is, rolled back and applied from its effects, which omit the `temp` schema.
 //! Nothing temporary can therefore reach another client or another copy. A client that acts as a
-//! connection receives an [image](super::temp_image) of the objects and sends it with each request.
+//! connection receives an [image](super::temp_image) of the objects and sends it with each
+//! request that may use them.
 
 use bytes::Bytes;
+use quorate_sql::temp::WITHHELD;
 use quorate_sql::{ConnectionState, SqlErrorKind};
 
 use super::executor::Executor;
@@ -29,6 +31,7 @@ impl TempLifetime {
     /// The lifetime for a request with this connection state and number of statements.
     pub(crate) fn of(state: Option<&ConnectionState>, statements: usize) -> Self {
         match state {
+            Some(state) if state.temp == WITHHELD => Self::Transaction,
             Some(state) => Self::Connection(state.temp.clone()),
             None if statements == 1 => Self::Statement,
             None => Self::Transaction,
@@ -60,7 +63,7 @@ impl Executor {
         self.use_temp_schema();
         self.statements.clear(&self.conn);
         self.set_capture_mode(CaptureMode::All);
-        temp_image::restore(&self.conn, &self.statements, &image)
+        temp_image::restore(&self.conn, &self.statements, &image).map(drop)
     }
 
     /// Must be called before a temporary object is created.

@@ -481,6 +481,7 @@ impl Executor {
         let (result, created_table) = self.capturing_stat_tables(run);
         drop(prepared);
         self.schema_changed |= created_table;
+        self.statements.check_withheld(&self.counters)?;
         if let Err(ExecError::Sql(error)) = &result {
             self.failed_with_changes = take_kept_changes(&self.conn)
                 && error.kind == SqlErrorKind::Constraint

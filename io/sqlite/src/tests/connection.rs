@@ -269,3 +269,46 @@ fn foreign_keys_setting_of_a_client_is_not_replicated() {
     }
     copies.finish();
 }
+
+#[test]
+fn reader_shows_the_objects_that_it_keeps_only_to_a_client_with_the_same_image() {
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES('main')"]);
+    let mut clients = [Client::default(), Client::default(), Client::default()];
+    clients[0].write(&mut copies, &["CREATE TEMP TABLE t AS SELECT 'first' AS a"]);
+    clients[1].write(&mut copies, &["CREATE TEMP TABLE t AS SELECT 'other' AS a"]);
+    let mut reader = copies.follower.reader().unwrap();
+    for client in [0, 0, 2, 2, 0, 1, 1, 2, 1, 0] {
+        let expected = [[text(["first", "other", "main"][client])]];
+        assert_eq!(clients[client].read(&mut reader, "SELECT a FROM t"), expected);
+    }
+    clients[0].write(&mut copies, &["UPDATE t SET a = 'changed'"]);
+    assert_eq!(clients[0].read(&mut reader, "SELECT a FROM t"), [[text("changed")]]);
+    copies.run(&["UPDATE t SET a = 'newer'"]);
+    assert_eq!(clients[0].read(&mut reader, "SELECT a FROM main.t"), [[text("newer")]]);
+    reader.hold_snapshot();
+    assert_eq!(clients[2].read(&mut reader, "SELECT a FROM t"), [[text("newer")]]);
+}
+
+#[test]
+fn withheld_image_stays_as_it_is_and_is_demanded_by_a_view_that_lists_tables() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a)",
+        "CREATE VIEW listing AS SELECT name FROM pragma_table_list",
+    ]);
+    let withheld = quorate_sql::temp::WITHHELD;
+    let mut client = Client(ConnectionState { temp: withheld.clone(), ..Default::default() });
+    client.write(&mut copies, &["INSERT INTO t VALUES(1)"]);
+    let mut reader = copies.follower.reader().unwrap();
+    assert_eq!(client.read(&mut reader, "SELECT a FROM t"), [[int(1)]]);
+    // The second run has the statement from the cache.
+    for _ in 0..2 {
+        let request = client.request(&["SELECT * FROM listing"]);
+        let read = reader.query(&request, &copies.limits).unwrap().1.result;
+        let written = client.try_write(&mut copies, &["INSERT INTO t SELECT * FROM listing"]);
+        for result in [read, written] {
+            assert_kind(&result.unwrap_err(), SqlErrorKind::Statement, "temporary objects");
+        }
+    }
+    assert_eq!(client.0.temp, withheld);
+    assert_eq!(query(&copies.follower, "SELECT a FROM t"), [[int(1)]]);
+}
