@@ -56,13 +56,17 @@ impl SqliteEngine {
         })
     }
 
-    /// Whether an interactive transaction is open, has changed nothing but rows, and has all its
-    /// changes in memory.
+    /// Whether an interactive transaction is open, and a savepoint can undo its next statement.
+    fn has_plain_transaction(&self) -> bool {
+        self.interactive.as_ref().is_some_and(|txn| !txn.has_series())
+            && !self.executor.schema_changed
+            && !self.executor.temp.in_use
+    }
+
+    /// Whether it also has all its changes in memory, so that it can be ended without the disk.
     fn has_transaction_in_memory(&self) -> bool {
         let executor = &self.executor;
-        self.state == EngineState::Interactive
-            && !executor.schema_changed
-            && !executor.temp.in_use
+        self.has_plain_transaction()
             && executor.capture().is_in_memory()
             && !has_spilled_pages(&executor.conn)
     }

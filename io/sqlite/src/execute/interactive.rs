@@ -3,7 +3,7 @@
 //! Each statement runs in its own savepoint, so a failed one is rolled back together with its
 //! captured effects, unless SQLite kept its changes (`OR FAIL`). Full-text indexes are flushed after
 //! each statement while capture is on. Otherwise the next savepoint would flush them while it is
-//! off.
+//! off. A [series](super::series) of inserts shares its savepoint, and is flushed once.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,13 +18,14 @@ use quorate_sql::{
 use super::brief::cut_short_error;
 use super::executor::Executor;
 use super::savepoints::Savepoint;
+use super::series::Series;
 use super::statement::ResultBudget;
 use super::temp_schema::TempLifetime;
 use super::transaction::{BatchOutput, TransactionFlags};
 use crate::errors::{ExecError, fault, refusal};
 use crate::ffi::memory::MemoryBudget;
 use crate::ffi::{brief, has_deferred_violations, inputs};
-use crate::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
+use crate::files::open::{RELEASE, ROLLBACK_TO};
 use crate::replicate::capture::{CaptureMark, CaptureMode};
 use crate::replicate::fts_merge::{SavedMergeSettings, with_fts_advice};
 use crate::replicate::sequences::Sequences;
@@ -43,6 +44,7 @@ pub(crate) struct InteractiveState {
     pub(crate) count: usize,
     merge_settings: Vec<SavedMergeSettings>,
     pub(crate) savepoints: Vec<Savepoint>,
+    pub(super) series: Option<Series>,
 }
 
 impl InteractiveState {
@@ -56,6 +58,7 @@ impl InteractiveState {
             count: 0,
             merge_settings: Vec::new(),
             savepoints: Vec::new(),
+            series: None,
         }
     }
 
@@ -213,33 +216,43 @@ impl Executor {
         txn: &mut InteractiveState,
         statement: &Statement,
     ) -> Result<Result<Rows, SqlError>, Fault> {
+        let may_continue = self.suits_series(txn, statement);
+        if !may_continue && let Err(error) = self.end_series(txn)? {
+            return Ok(Err(error));
+        }
         if !statement.describe
             && let Some(command) = SavepointCommand::parse(&statement.sql)
         {
             return self.savepoint(txn, command);
         }
-        let before = self.rollback_point();
-        let counters = brief::is_active().then(|| self.counters.current());
-        txn.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(fault)?;
+        let mut series = txn.series.take().map_or_else(|| self.begin_series(txn), Ok)?;
+        let counters = (may_continue || brief::is_active()).then(|| self.counters.current());
         self.watch.begin_at(txn.started, txn.limits.time_ms);
         self.statements.authorizer.set_enforcing(true);
         let mut flags = TransactionFlags::default();
         let InteractiveState { limits, results, memory, .. } = txn;
-        let result = memory.limited(|| self.step_statement(statement, limits, results, &mut flags));
+        let open = may_continue.then_some(&series);
+        let result =
+            memory.limited(|| self.step_statement((statement, open), limits, results, &mut flags));
         self.statements.authorizer.set_enforcing(false);
         self.set_capture_mode(CaptureMode::Off);
         self.watch.end();
         // An error may be due to the restrictions of an attempt, so only a worker reports one. Unlike a
         // statement that fails there, this one must not even count.
-        if brief::is_cut_short() || !matches!(result, Ok(Ok(_))) && brief::cut_short() {
+        if brief::is_cut_short() || !matches!(result, Ok((Ok(_), _))) && brief::cut_short() {
             self.counters.load(counters);
-            self.rollback_statement(&mut txn.memory, before)?;
+            self.rollback_statement(&mut txn.memory, series.before)?;
             return Ok(Err(cut_short_error()));
         }
         match result {
-            Ok(outcome) => {
-                // Releasing frees the statement journal, which was charged to the transaction.
-                txn.memory.unlimited(|| self.run_internal(RELEASE)).map_err(fault)?;
+            Ok((outcome, continues)) => {
+                if let (true, Ok(rows), Some(state)) = (continues, &outcome, counters) {
+                    series.push(state, statement, rows);
+                    txn.series = Some(series);
+                } else {
+                    // Releasing frees the statement journal, which was charged to the transaction.
+                    txn.memory.unlimited(|| self.run_internal(RELEASE)).map_err(fault)?;
+                }
                 txn.flags = txn.flags.union(flags);
                 txn.count += 1;
                 Ok(outcome)
@@ -247,7 +260,10 @@ impl Executor {
             Err(ExecError::Fault(fault)) => Err(fault),
             Err(ExecError::Sql(error)) => {
                 let candidates = self.oversized_fts_candidates(&error);
-                self.rollback_statement(&mut txn.memory, before)?;
+                self.rollback_statement(&mut txn.memory, series.before.clone())?;
+                if let Err(error) = self.redo_series(txn, &series)? {
+                    return Ok(Err(error));
+                }
                 let indexes = self.filter_fts_indexes(candidates)?;
                 let error = with_fts_advice(error, &indexes);
                 if !indexes.is_empty() {
@@ -260,14 +276,15 @@ impl Executor {
         }
     }
 
-    /// Runs one statement. The inner error is that of a statement whose changes are kept.
+    /// Runs one statement. The inner error is that of a statement whose changes are kept. Also returns
+    /// whether it joins `series`, and has not been flushed.
     fn step_statement(
         &mut self,
-        statement: &Statement,
+        (statement, series): (&Statement, Option<&Series>),
         limits: &SqlLimits,
         results: &mut ResultBudget,
         flags: &mut TransactionFlags,
-    ) -> Result<Result<Rows, SqlError>, ExecError> {
+    ) -> Result<(Result<Rows, SqlError>, bool), ExecError> {
         self.check_time(limits)?;
         self.failed_with_changes = false;
         self.within_quota(std::slice::from_ref(statement), limits, |executor| {
@@ -278,11 +295,14 @@ impl Executor {
                 }
                 result => Ok(result?),
             };
-            if flags.writes && executor.has_virtual_tables {
+            let continues = series.zip(rows.as_ref().ok());
+            let continues =
+                continues.is_some_and(|(it, rows)| executor.can_continue(it, statement, rows));
+            if (flags.writes || series.is_some()) && executor.has_virtual_tables && !continues {
                 executor.statements.authorizer.set_enforcing(false);
                 executor.flush_virtual_tables()?;
             }
-            executor.check_capture().map(|()| rows)
+            executor.check_capture().map(|()| (rows, continues))
         })
     }
 
@@ -377,6 +397,7 @@ impl Executor {
         // In these cases finishing writes to the database or changes the connection. In all others it only
         // reads, and adds to the effects.
         let does_more = txn.flags.defers
+            || txn.has_series()
             || txn.flags.dropped_parent
             || txn.limits.measures_footprint
             || !txn.merge_settings.is_empty()

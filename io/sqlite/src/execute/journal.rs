@@ -54,6 +54,7 @@ impl Executor {
         let started = txn.started;
         self.statements.authorizer.set_enforcing(false);
         self.repeat(&mut txn, journal, Some(started))?.map_err(ExecError::Sql)?;
+        self.end_series(&mut txn)?.map_err(ExecError::Sql)?;
         self.release_savepoints(&mut txn)?;
         self.watch.begin_at(started, limits.time_ms);
         let InteractiveState { memory, flags, .. } = &mut txn;

@@ -20,6 +20,7 @@ pub(crate) mod reader;
 pub(crate) mod results;
 pub(crate) mod savepoints;
 pub(crate) mod schema_text;
+mod series;
 pub(crate) mod settings;
 pub(crate) mod statement;
 pub(crate) mod temp_image;

@@ -156,7 +156,7 @@ impl Workspace {
         let has_plain_connection =
             !self.executor.temp.in_use && self.executor.counters.settings().is_default();
         let may_be_brief = match &self.open {
-            Some(_) => has_plain_connection,
+            Some(open) => has_plain_connection && !open.txn.has_series(),
             None => has_brief_journal(step),
         };
         if !may_be_brief || !is_brief_step(step) {

@@ -22,6 +22,8 @@ thread_local! {
     static NEW_ROWID: Cell<Option<NewRowid>> = const { Cell::new(None) };
     /// The rowids that the statement has generated, less those that [`take_new_rowid`] has returned.
     static UNUSED_ROWIDS: Cell<u64> = const { Cell::new(0) };
+    /// Whether the statement has asked for the time or for random bytes.
+    static HAS_BEEN_USED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A rowid that SQLite has derived from the largest one of a table. The argument of the patch's file
@@ -55,6 +57,12 @@ pub(crate) fn begin_statement() {
     SCOPE.with_borrow_mut(|scope| scope.iter_mut().for_each(|scope| scope.time = None));
     NEW_ROWID.set(None);
     UNUSED_ROWIDS.set(0);
+    HAS_BEEN_USED.set(false);
+}
+
+/// Whether the statement has asked for the time or for random bytes.
+pub(crate) fn has_been_used() -> bool {
+    HAS_BEEN_USED.get()
 }
 
 /// Runs `work`, in which SQLite generates only rowids beyond `ends`.
@@ -108,6 +116,7 @@ pub(super) fn fill_random(out: &mut [u8]) {
             unsafe { ffi::sqlite3_randomness(bytes, part.as_mut_ptr().cast()) }
         }
     };
+    HAS_BEEN_USED.set(true);
     SCOPE.with_borrow_mut(|scope| match scope.as_mut().map(|scope| &mut scope.source) {
         Some(source) => source.fill_random(out, || {
             let mut nonce = [0; 16];
@@ -130,6 +139,7 @@ pub(super) unsafe extern "C" fn current_time(
         let read = default.as_ref().and_then(|vfs| vfs.xCurrentTimeInt64);
         read.map_or(ffi::SQLITE_ERROR, |read| read(default, &raw mut now))
     };
+    HAS_BEEN_USED.set(true);
     let time = SCOPE.with_borrow_mut(|scope| match scope {
         Some(Scope { source, time }) => *time.get_or_insert_with(|| source.time(|| now)),
         None => now,

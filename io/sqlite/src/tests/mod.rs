@@ -40,6 +40,7 @@ mod recomputed;
 mod refusals;
 mod rows;
 mod schema;
+mod series;
 mod transactions;
 mod unchanged_since;
 mod vacuum;
