@@ -82,7 +82,7 @@ impl SqliteEngine {
             && step.journal().is_none_or(|journal| journal.steps().is_empty())
             && self.executor.last_change.check(step).is_ok()
             && self.executor.counters.settings().is_default()
-            && self.has_transaction_in_memory();
+            && self.has_plain_transaction();
         if !may_be_brief {
             return Ok(None);
         }

@@ -55,8 +55,10 @@ impl Spool {
     pub(crate) fn truncate(&mut self, length: u64) {
         self.tail.truncate(self.tail_offset(length));
         self.tail.shrink_to(TAIL_CAPACITY_MAX.max(self.tail.len() * 2));
-        self.spilled = self.spilled.min(length);
-        if let Some(file) = &self.file {
+        if length < self.spilled
+            && let Some(file) = &self.file
+        {
+            self.spilled = length;
             // This only returns disk space early. Bytes beyond `spilled` are never read.
             let _ = file.set_len(self.spilled);
         }

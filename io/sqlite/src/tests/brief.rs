@@ -165,6 +165,29 @@ fn attempt_neither_spills_nor_enters_a_virtual_table_nor_loads_the_schema() {
 }
 
 #[test]
+fn steps_are_attempted_after_the_transaction_has_spilled_but_its_end_is_not() {
+    let Some(mut copies) = supported_copies() else { return };
+    (copies.limits.effect_bytes, copies.limits.spool_bytes) = (20_000, 1 << 30);
+    copies.owner.executor.conn.execute_batch("PRAGMA cache_size = 50").unwrap();
+    copies.owner.begin(&copies.limits).unwrap();
+    let insert = &format!("INSERT INTO t(pad) VALUES('{}')", "x".repeat(300));
+    (0..1000).for_each(|_| drop(step(&mut copies, insert)));
+    let mut attempted = 0;
+    for _ in 0..200 {
+        match attempt_step(&mut copies, insert) {
+            Some(stepped) => attempted += stepped.outcome.result.unwrap()[0].affected,
+            None => _ = step(&mut copies, insert),
+        }
+    }
+    assert!((100..200).contains(&attempted), "{attempted}");
+    assert_eq!(attempt(&mut copies, &EngineCallKind::Finish), None);
+    let finished = copies.owner.finish().unwrap();
+    copies.replicate_chunks(finished);
+    assert_eq!(query(&copies.follower, "SELECT count(*) FROM t"), [[int(1600)]]);
+    copies.finish();
+}
+
+#[test]
 fn start_and_end_of_a_transaction_are_repeated_if_they_are_cut_short() {
     let Some(mut copies) = supported_copies() else { return };
     let begin = EngineCallKind::Begin(copies.limits);

@@ -23,7 +23,7 @@ pub(super) fn spooling(statements: &[&str]) -> Copies {
 impl Copies {
     /// Commits the owner's spooled transaction, and applies it to the follower in chunks.
     #[track_caller]
-    fn replicate_chunks(&mut self, executed: ExecuteResult) {
+    pub(super) fn replicate_chunks(&mut self, executed: ExecuteResult) {
         assert!(executed.outcomes[0].result.is_ok(), "{:?}", executed.outcomes);
         assert!(executed.spooled > 0, "the effects fit in one entry");
         let at = at(self.log.len() as u64 + 1);
