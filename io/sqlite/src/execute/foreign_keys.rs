@@ -83,7 +83,7 @@ impl Executor {
             let mut columns = self.conn.prepare(&format!(
                 "SELECT t.name, k.\"from\"
                  FROM {schema}.sqlite_schema AS t, pragma_foreign_key_list(t.name, '{schema}') AS k
-                 WHERE t.type = 'table' AND t.name <> ?1 COLLATE NOCASE
+                 WHERE t.type = 'table' AND t.name <> ?1 COLLATE NOCASE AND instr(lower(t.sql), 'references')
                    AND k.\"table\" = ?1 COLLATE NOCASE"
             ))?;
             for found in columns.query_map([parent], |row| names(row, 1))? {

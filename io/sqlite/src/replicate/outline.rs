@@ -7,6 +7,7 @@
 //! from a delete here. A copy that was loaded from a file therefore records its `Origin`, which
 //! takes precedence.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use quorate_cluster::wire::Outline;
@@ -23,7 +24,8 @@ use crate::files::open::{self, BEGIN, ConnectionRole, META, read_meta, run};
 /// SQLite's own tables are left out, because an insert changes the rows of `sqlite_sequence`.
 const OBJECTS: &str = "SELECT type, name FROM sqlite_schema \
     WHERE name NOT GLOB 'sqlite_*' AND name NOT GLOB '_quorate*' ORDER BY type, name";
-const DEFINITION: &str = "SELECT sql, rootpage FROM sqlite_schema WHERE type = ?1 AND name = ?2";
+const DEFINITION: &str = "SELECT sql, rootpage FROM sqlite_schema WHERE rowid = ?1";
+const ROWIDS: &str = "SELECT CAST(type AS BLOB), CAST(name AS BLOB), rowid FROM sqlite_schema";
 
 /// The type, name and number of rows of a schema object. Other releases decode this and [`Digest`].
 type Object = (String, String, i64);
@@ -95,8 +97,14 @@ fn snapshot(path: &Path) -> Result<Connection, Fault> {
 /// Hashes those of `objects` that exist, each with at most the given number of rows.
 fn digest(conn: &Connection, mut objects: Vec<Object>) -> Result<Digest, TableError> {
     let (mut sink, mut definition) = (Sink::new(), conn.prepare(DEFINITION)?);
+    // The schema has no index.
+    let rowids: BTreeMap<(Vec<u8>, Vec<u8>), i64> = conn
+        .prepare(ROWIDS)?
+        .query_map([], |row| Ok(((row.get(0)?, row.get(1)?), row.get(2)?)))?
+        .collect::<Result<_, _>>()?;
     for (kind, name, rows) in &mut objects {
-        let mut found = definition.query([&*kind, &*name])?;
+        let mut found =
+            definition.query([rowids.get(&(kind.clone().into(), name.clone().into()))])?;
         let Some(object) = found.next()? else {
             sink.value(ValueRef::Null);
             continue;

@@ -16,7 +16,7 @@ use super::tables::{TableError, TableInfo, quoted};
 use crate::errors::{ExecError, code_and_message, refusal};
 use crate::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
 use crate::execute::executor::Executor;
-use crate::execute::extensions::vector_index::find_untyped_column;
+use crate::execute::extensions::vector_index::{MARKER, find_untyped_column};
 use crate::execute::pragmas::{DEFAULT_FOREIGN_KEYS, parse_bool};
 use crate::execute::settings::Setting;
 use crate::execute::statement::{ResultBudget, bind};
@@ -40,13 +40,17 @@ impl Executor {
             // Flush first. Otherwise the DDL would flush virtual tables while changes are ignored.
             if executor.has_virtual_tables {
                 executor.flush_virtual_tables()?;
-                if !info.analyzes {
+                // Followers do not use a virtual table for these.
+                if !info.analyzes && !info.reindexes && info.created.is_none() {
                     executor.try_sql(Self::reconnect_virtual_tables)?;
                 }
             }
             // Followers reproduce the statement's row changes by running it. The exception is a
             // DROP that changes other tables through foreign keys, which is rejected.
             let mode = match &info.dropped {
+                Some(table) if !executor.has_virtual_tables => {
+                    CaptureMode::Dropping(vec![table.clone()])
+                }
                 Some(table) => {
                     CaptureMode::Dropping(executor.try_sql(|e| with_shadow_tables(&e.conn, table))?)
                 }
@@ -134,9 +138,15 @@ impl Executor {
         // Use the text as it was run. SQLite would store surrounding whitespace in the schema, or
         // treat it as part of a name.
         let sql = statement.sql.trim();
+        // Each check reads the whole schema, so it runs only if the statement could fail it.
+        let lower_case = sql.to_ascii_lowercase();
+        let mentions = |word: &str| lower_case.contains(word);
         if info.reindexes {
             // `CREATE INDEX` counts as one too.
-            if let Some(reason) = self.try_sql(|executor| find_untyped_column(&executor.conn))? {
+            if mentions(MARKER)
+                && let Some(reason) =
+                    self.try_sql(|executor| find_untyped_column(&executor.conn))?
+            {
                 return Err(refusal(SqlErrorKind::Unsupported, reason));
             }
             self.capture().script(sql);
@@ -148,11 +158,18 @@ impl Executor {
                     None => self.capture().script(&self.reconnecting_script(sql)),
                 },
             }
-            self.check_names()?;
-            self.try_sql(Self::detect_virtual_tables)?;
-            if !self.sequences.has_table()
-                && self.try_sql(|e| Sequences::read(&e.conn))?.has_table()
+            let creates_virtual_table = mentions("virtual");
+            // The shadow tables of a virtual table begin with its name.
+            let may_clash =
+                self.has_virtual_tables && (info.altered.is_some() || mentions("_content"));
+            if creates_virtual_table || may_clash || mentions(RESERVED_PREFIX) || mentions("pragma")
             {
+                self.check_names()?;
+            }
+            if creates_virtual_table || self.has_virtual_tables && info.created.is_none() {
+                self.try_sql(Self::detect_virtual_tables)?;
+            }
+            if !self.sequences.has_table() && self.try_sql(|e| Sequences::exist(&e.conn))? {
                 self.sequences = Arc::new(self.sequences.existing());
             }
         }
@@ -177,7 +194,7 @@ impl Executor {
     /// Captures a new table as its stored definition, plus any rows from `AS SELECT`.
     fn capture_created_table(&mut self, name: &str) -> Result<(), ExecError> {
         let query = "SELECT name, sql FROM sqlite_schema
-                     WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
+                     WHERE type = 'table' AND name = ?1 COLLATE NOCASE ORDER BY rowid DESC";
         let (name, sql): (String, String) =
             self.try_sql(|e| e.conn.query_row(query, [name], |row| row.try_into()))?;
         self.apply_numeric_affinity(&name)?;
@@ -305,7 +322,7 @@ impl Executor {
     }
 
     fn load(&self, name: &str) -> Result<TableInfo, ExecError> {
-        TableInfo::load_for_capture(&self.conn, name).map_err(|error| match error {
+        TableInfo::load_checked(&self.conn, name).map_err(|error| match error {
             TableError::Unsupported(reason) => refusal(SqlErrorKind::Unsupported, reason),
             TableError::Sql(error) => self.statements.map_error(&error),
         })

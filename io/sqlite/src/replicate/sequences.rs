@@ -23,9 +23,14 @@ pub(crate) struct Sequences {
 
 impl Sequences {
     pub(crate) fn read(conn: &Connection) -> rusqlite::Result<Self> {
-        let query = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'";
-        let exists = conn.prepare_cached(query)?.exists([])?;
-        if exists { Self::read_existing(conn) } else { Ok(Self::default()) }
+        if Self::exist(conn)? { Self::read_existing(conn) } else { Ok(Self::default()) }
+    }
+
+    /// Whether the database has the table.
+    pub(crate) fn exist(conn: &Connection) -> rusqlite::Result<bool> {
+        // Running a statement reloads an outdated schema, which the lookup does not.
+        conn.prepare_cached("SELECT 1 FROM sqlite_schema")?.exists([])?;
+        conn.table_exists(Some("main"), "sqlite_sequence")
     }
 
     /// Whether the table exists. It can never be dropped.

@@ -75,15 +75,18 @@ struct RawColumn {
 }
 
 impl TableInfo {
-    /// Loads table `name` from the schema of the main database.
+    /// Loads table `name`, which is spelled as in the schema of the main database.
     ///
     /// # Errors
     /// See [`TableError`].
     pub(crate) fn load(conn: &Connection, name: &str) -> Result<Self, TableError> {
-        let (name, without_rowid) = conn
-            .prepare_cached("SELECT name, wr FROM pragma_table_list(?1) WHERE schema = 'main'")?
-            .query_row([name], |row| Ok((row.get::<_, String>(0)?, row.get::<_, bool>(1)?)))?;
-        let raw = raw_columns(conn, &name)?;
+        let (name, raw) = (name.to_owned(), raw_columns(conn, name)?);
+        if raw.is_empty() {
+            return Err(rusqlite::Error::QueryReturnedNoRows.into());
+        }
+        // Only such a table is also an index. `pragma_table_list` would go through all tables.
+        let is_index = "SELECT 1 FROM pragma_index_xinfo(?1, 'main')";
+        let without_rowid = conn.prepare_cached(is_index)?.exists([&name])?;
         let alias = if without_rowid { None } else { rowid_alias(conn, &name, &raw)? };
         let rowid = match alias {
             _ if without_rowid => None,
@@ -107,19 +110,26 @@ impl TableInfo {
         Ok(Self { name, rowid, columns, expressions: Expressions::default(), key })
     }
 
-    /// Loads a table for change capture, with additional checks. The applier skips them, because
-    /// it must apply whatever was committed.
+    /// Like [`Self::load_checked`], and also reads the expressions, which scans the schema.
     ///
     /// # Errors
     /// See [`TableError`].
     pub(crate) fn load_for_capture(conn: &Connection, name: &str) -> Result<Self, TableError> {
-        let mut table = Self::load(conn, name)?;
-        let raw = raw_columns(conn, name)?;
+        let (table, raw) = (Self::load_checked(conn, name)?, raw_columns(conn, name)?);
         let names: Vec<&str> = raw.iter().map(|column| column.name.as_str()).collect();
         let is_stored = |number: usize| raw.get(number).is_some_and(|it| it.hidden == STORED);
-        table.expressions = Expressions::load(conn, name, &names, is_stored)?;
-        let name = &table.name;
-        if table.rowid.is_none() && stored_columns(conn, name)? > raw.len() + 1 {
+        Ok(Self { expressions: Expressions::load(conn, name, &names, is_stored)?, ..table })
+    }
+
+    /// Loads a table, and checks that its changes can be captured. The applier skips that check,
+    /// because it must apply whatever was committed.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    pub(crate) fn load_checked(conn: &Connection, name: &str) -> Result<Self, TableError> {
+        let table = Self::load(conn, name)?;
+        if table.rowid.is_none() && stored_columns(conn, name)? > raw_columns(conn, name)?.len() + 1
+        {
             // Rows are stored key first. SQLite's preupdate hook reads only the table's column
             // count plus one, and reports NULL for anything beyond that.
             return Err(TableError::Unsupported(format!(

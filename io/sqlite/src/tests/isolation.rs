@@ -1,7 +1,7 @@
 //! A client's connection state and its deleted data are not visible to other clients.
 
 use super::*;
-use crate::{adopt, purge_deleted_rows};
+use crate::adopt_clone;
 
 const ORPHAN: &str = "INSERT INTO c VALUES(1)";
 const OFF: &str = "PRAGMA foreign_keys = OFF";
@@ -95,8 +95,7 @@ fn adopted_file_holds_nothing_that_was_deleted() {
             .map(|it| memchr::memmem::find(&bytes, it).is_some())
     };
     assert_eq!(remnants(), [true, true]);
-    purge_deleted_rows(&path).unwrap();
-    adopt(&path, true).unwrap();
+    adopt_clone(&path).unwrap();
     assert_eq!(remnants(), [false, false]);
     let clone = SqliteEngine::open(&path).unwrap();
     for sql in [

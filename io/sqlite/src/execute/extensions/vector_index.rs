@@ -18,7 +18,7 @@ use crate::replicate::tables::quoted;
 use quorate_sql::lexer::{Token, lexemes};
 
 /// The function that marks an index as a vector index.
-pub(super) const MARKER: &str = "libsql_vector_idx";
+pub(crate) const MARKER: &str = "libsql_vector_idx";
 /// The start of the option that SQLite is patched to pass to [`MARKER`] in an index.
 const COLUMN_TYPE: &str = "column_type=";
 
