@@ -3,7 +3,7 @@
 //! The application gets an empty, read-only database in memory. For a statement with two parameters it
 //! gets `VALUES (?), (?), (NULL), (quorate_outcome())`. Stepping that yields the bound values. It rests
 //! on the `NULL` while the application reads rows, and then ends or fails as the remote statement did.
-//! Each row is bound to a hidden `SELECT ?, ?, …`, from which its columns are read.
+//! Its columns are read from a [`Row`].
 //!
 //! Binding, type conversions, the lifetimes of values and the error state are therefore SQLite's own.
 
@@ -22,11 +22,12 @@ use crate::error::{Error, Result, code};
 use crate::execution::{Context, Execution};
 use crate::ffi::callbacks::{Callback, Step, event};
 use crate::ffi::system::{
-    Db, FileName, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OUTCOME, Row, Stmt, StmtPtr,
+    Db, FileName, LIMIT_SQL_LENGTH, LIMIT_VARIABLE_NUMBER, OUTCOME, Stmt, StmtPtr,
 };
 use crate::hooks::Hooks;
 use crate::nesting::{self, Inner};
 use crate::prepared::Prepared;
+use crate::row::{Cells, Row};
 use crate::shape::{Label, Shape};
 use crate::text::{self, Text};
 
@@ -50,7 +51,7 @@ pub(crate) struct Handles {
 struct Statement {
     prepared: Prepared,
     stand_in: Stmt,
-    row: Option<Row>,
+    row: Row,
     /// Present while the statement is on a row.
     cursor: Option<Cursor>,
     /// Present while it has paused for a callback, or has returned only a part of its rows.
@@ -77,6 +78,12 @@ impl Handles {
             column_texts: [None, None],
             callers: BTreeSet::new(),
         }
+    }
+
+    /// Sends the deferred inserts, so that the counters include them. The next statement reports an error.
+    pub(crate) fn update_counters(&mut self) {
+        let _ = self.remote.flush_batch();
+        self.remote.batch.take_rowid().into_iter().for_each(|it| self.db.set_last_insert_rowid(it));
     }
 
     pub(crate) fn has_statements(&self) -> bool {
@@ -238,9 +245,21 @@ impl Handles {
         Some(&prepared.shape)
     }
 
-    /// The hidden statement that holds the current row.
-    pub(crate) fn row(&self, id: StmtPtr) -> Option<StmtPtr> {
-        self.statements.get(&id)?.row.as_ref().map(Row::as_ptr)
+    /// Reads the current row with `read`, or else with `convert` from the hidden statement that holds it.
+    pub(crate) fn read_row<T>(
+        &mut self,
+        id: StmtPtr,
+        read: impl FnOnce(&Cells) -> Option<T>,
+        convert: impl FnOnce(StmtPtr) -> T,
+    ) -> Option<T> {
+        let row = &mut self.statements.get_mut(&id)?.row;
+        row.read(read).or_else(|| {
+            // Binding replaces the connection's error, which reading a column must not.
+            let has_error = ![code::OK, code::ROW, code::DONE].contains(&self.db.last_code());
+            let (error, bound) = (has_error.then(|| self.db.error()), row.bind(&self.db));
+            error.into_iter().for_each(|error| _ = self.db.report(Err(error)));
+            bound.ok()?.map(convert)
+        })
     }
 
     /// The statement's SQL with its bound parameters written as literals, for
@@ -272,15 +291,16 @@ impl Statement {
         if std::mem::take(&mut self.awaits_reply) != reply.is_some() {
             return Err(Error::in_doubt());
         }
-        let values = loop {
+        loop {
             if let (Some(cursor), None) = (&mut self.cursor, reply) {
-                match (cursor.next(&remote.link)?, &mut self.execution) {
-                    (Some(values), execution) => {
+                let fill = |cells: &mut Cells| cursor.next_into(&remote.link, cells);
+                match (self.row.advance(self.stand_in.as_ptr(), fill)?, &mut self.execution) {
+                    (true, execution) => {
                         execution.iter_mut().for_each(Execution::count_row);
-                        break values;
+                        break;
                     }
-                    (None, None) => return Ok(Step::Done(false)),
-                    (None, Some(_)) => {}
+                    (false, None) => return Ok(Step::Done(false)),
+                    (false, Some(_)) => {}
                 }
             }
             let execution = match self.execution.take() {
@@ -299,8 +319,11 @@ impl Statement {
                 }
             }
             self.execution.take_if(|it| !it.has_passes_left());
-        };
-        self.row = Some(Row::new(db, self.row.take(), values)?);
+        }
+        // Stepping the hidden statement makes this the connection's last result.
+        if db.last_code() != code::ROW {
+            self.row.bind(db)?;
+        }
         Ok(Step::Done(true))
     }
 
@@ -323,7 +346,7 @@ impl Statement {
             let _ = remote.release_lock(id.address());
         }
         if execution.is_some() || cursor.is_some() {
-            self.row.iter_mut().for_each(Row::leave);
+            self.row.leave();
             remote.close_query(id.address());
         }
         hooks.trace_end(id, &self.prepared.sql, self.started.take()?.elapsed())

@@ -43,6 +43,7 @@ mod backups;
 mod blobs;
 pub(crate) mod callbacks;
 mod child;
+mod columns;
 mod connections;
 pub(crate) mod definitions;
 mod extensions;

@@ -5,6 +5,7 @@ use std::ptr::{null, null_mut};
 
 use super::Opaque;
 use super::callbacks::drive;
+use super::columns::sqlite3_column_text;
 use super::process::{is_remote, unregister, with_db, with_stmt};
 use super::system::{DbPtr, StmtPtr, allocate};
 use crate::error::{Error, code};
@@ -174,30 +175,6 @@ macro_rules! prepare_variants {
 }
 prepare_variants!(prepare, Utf8: sqlite3_prepare(), sqlite3_prepare_v2(), sqlite3_prepare_v3(flags));
 prepare_variants!(prepare16, Utf16: sqlite3_prepare16(), sqlite3_prepare16_v2(), sqlite3_prepare16_v3(flags));
-
-/// Exports functions that read the current row.
-macro_rules! row_readers {
-    ($($name:ident($($at:ident)?) -> $result:ty,)*) => {$(replace! {
-        fn $name(stmt: StmtPtr $(, $at: c_int)?) -> $result {
-            with_stmt(stmt, |it| {
-                Some(system!($name(it.row(stmt)? => StmtPtr $(, $at => c_int)?) -> $result))
-            })
-        }
-    })*};
-}
-row_readers! {
-    sqlite3_data_count() -> c_int,
-    sqlite3_column_blob(at) -> Opaque,
-    sqlite3_column_bytes(at) -> c_int,
-    sqlite3_column_bytes16(at) -> c_int,
-    sqlite3_column_double(at) -> f64,
-    sqlite3_column_int(at) -> c_int,
-    sqlite3_column_int64(at) -> i64,
-    sqlite3_column_text(at) -> Utf8,
-    sqlite3_column_text16(at) -> Utf16,
-    sqlite3_column_type(at) -> c_int,
-    sqlite3_column_value(at) -> Opaque,
-}
 
 /// Exports the functions that return a text about a result column, in UTF-8 and UTF-16.
 macro_rules! labels {
