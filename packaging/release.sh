@@ -54,6 +54,8 @@ step_lint() {
     shellcheck .ci/{full,check-macos,clippy-wrapper} tests/{upgrade,install/run,kubernetes/{cluster,run}}.sh packaging/*.sh \
         packaging/debian/{build.sh,postinst,postrm,prerm}
     helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
+    "$tools/python-lint/bin/ruff" check --quiet --no-cache tests/src/bench/wide tests/tests/real/library/batches.py
+    "$tools/python-lint/bin/mypy" --strict --cache-dir /dev/null tests/src/bench/wide
 }
 
 step_advisories() { cargo deny --locked check advisories; }

@@ -11,6 +11,7 @@ use quorate_sql::application::Feature;
 use quorate_sql::connection::{Connection, ConnectionError};
 use quorate_sql::{Rows, Statement, StatementKind, Value};
 
+use crate::batch::Batch;
 use crate::blob::Blobs;
 use crate::cluster::Database;
 use crate::cursor::Cursor;
@@ -21,6 +22,7 @@ use crate::functions::Additions;
 use crate::open_queries::OpenQueries;
 use crate::prepared::Prepared;
 use crate::settings::Settings;
+use crate::shape::ShapeCache;
 use crate::snapshot::Intent;
 use crate::transaction::{Access, Transaction};
 use crate::transport::Link;
@@ -63,6 +65,9 @@ pub(crate) struct RemoteConnection {
     pub(crate) transaction: Transaction,
     pub(crate) open_queries: OpenQueries,
     pub(crate) blobs: Blobs,
+    pub(crate) batch: Batch,
+    /// The descriptions for a schema that other connections do not see.
+    pub(crate) own_shapes: ShapeCache,
     additions: Additions,
     /// Whether `sql` has yet to be told of a change in `additions`.
     has_new_additions: bool,
@@ -88,6 +93,8 @@ impl RemoteConnection {
             transaction: Transaction::default(),
             open_queries: OpenQueries::default(),
             blobs: Blobs::default(),
+            batch: Batch::default(),
+            own_shapes: ShapeCache::default(),
             additions: Additions::default(),
             has_new_additions: false,
             writes: 0,
@@ -101,6 +108,8 @@ impl RemoteConnection {
     }
 
     pub(crate) fn additions_mut(&mut self) -> &mut Additions {
+        // The deferred inserts must not see the change. The next statement reports an error.
+        let _ = self.flush_batch();
         self.has_new_additions = true;
         &mut self.additions
     }
@@ -187,7 +196,17 @@ impl RemoteConnection {
         last_insert_rowid: i64,
         pauses: bool,
     ) -> Result<Option<Attempt>> {
-        self.sql.set_last_insert_rowid(last_insert_rowid);
+        self.sql.set_last_insert_rowid(self.batch.take_rowid().unwrap_or(last_insert_rowid));
+        let Some(request) = self.defer(statement, request)? else {
+            return Ok(Some(Ok(Rows::default())));
+        };
+        if let Err(error) = self.flush_batch()
+            && statement.kind != StatementKind::Rollback
+        {
+            return Err(error);
+        }
+        // The result of this statement brings the handle up to date.
+        self.batch.take_rowid();
         let usage = statement.usage();
         if usage != Use::Constant && self.control_locally(statement)? {
             return Ok(Some(Ok(Rows::default())));
@@ -297,6 +316,7 @@ impl RemoteConnection {
             StatementKind::Pragma if !sql.contains('=') => Use::Query,
             _ => Use::Other,
         };
+        self.flush_batch()?;
         self.check_not_failed()?;
         let keeps = self.open_queries.has_handle();
         let mut outside =

@@ -214,6 +214,11 @@ impl Execution {
                 (Phase::Busy, Some(Callback::Busy(hook, calls)))
             }
             (mut attempt, _) => {
+                if let (Ok(rows), None, false) =
+                    (&attempt, &self.evaluation, cx.remote.is_autocommit())
+                {
+                    cx.remote.batch.observe(cx.prepared, rows);
+                }
                 match attempt.as_mut().ok().and_then(|rows| rows.missing.take()) {
                     Some(calls) => self.add_calls(cx, *calls)?,
                     None => self.evaluation = None,

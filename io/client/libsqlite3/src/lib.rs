@@ -17,6 +17,7 @@
 #![deny(unsafe_code)]
 
 mod authorization;
+mod batch;
 mod blob;
 mod cluster;
 mod connection;
@@ -33,6 +34,7 @@ mod metadata;
 mod nesting;
 mod open_queries;
 mod prepared;
+mod row;
 mod schema_edit;
 mod settings;
 mod shape;

@@ -8,10 +8,11 @@ use quorate_sql::lexer::{Token, Tokens, lexemes};
 use quorate_sql::{BeginMode, Column, Description, Rows, Statement, StatementKind};
 
 use crate::authorization::control_action;
+use crate::batch::PlainInsert;
 use crate::connection::{RemoteConnection, Use, finish};
 use crate::error::Result;
 use crate::lock;
-use crate::shape::{Label, Shape};
+use crate::shape::{Label, Shape, ShapeCache};
 use crate::snapshot::Intent;
 use crate::special::{self, Special};
 use crate::text::Text;
@@ -26,6 +27,8 @@ pub(crate) struct Prepared {
     pub(crate) recompilations: i32,
     pub(crate) kind: StatementKind,
     pub(crate) special: Option<Special>,
+    /// Present if it may be [deferred](crate::batch).
+    pub(crate) insert: Option<PlainInsert>,
     /// Whether it is a query that names no table, so that its result depends on no state of the database.
     is_constant: bool,
     /// Whether `shape` comes from the cache, so that a change of the schema may have outdated it.
@@ -91,10 +94,9 @@ impl RemoteConnection {
     pub(crate) fn prepare(&mut self, sql: &str, needs_actions: bool) -> Result<Prepared> {
         self.settle()?;
         let special = Special::parse(sql, self)?;
-        let cached = lock(&self.link.database()?.shapes).get(sql);
-        let cached = cached.filter(|shape| {
-            self.shares_schema()
-                && shape.application == self.sql.state().application
+        let is_verbatim = special.is_some() || needs_actions;
+        let cached = self.with_shapes(|shapes| shapes.get(sql, is_verbatim))?.filter(|shape| {
+            shape.application == self.sql.state().application
                 && (shape.has_actions || !needs_actions)
         });
         let is_unconfirmed = cached.is_some();
@@ -104,7 +106,9 @@ impl RemoteConnection {
             Some(shape) => shape,
             None => self.describe(sql, special.as_ref(), is_constant, needs_actions)?,
         };
+        let batches = self.link.last_database().target.batch_inserts && special.is_none();
         Ok(Prepared {
+            insert: batches.then(|| PlainInsert::parse(sql)).flatten(),
             sql: Text::new(sql),
             shape,
             former: Vec::new(),
@@ -161,10 +165,16 @@ impl RemoteConnection {
         let application = self.sql.state().application.clone();
         let shape =
             Shape::new(query.unwrap_or_default(), description, columns, application, needs_actions);
-        if self.shares_schema() {
-            lock(&self.link.database()?.shapes).insert(sql, &shape);
-        }
+        self.with_shapes(|shapes| shapes.insert(sql, special.is_some() || needs_actions, &shape))?;
         Ok(shape)
+    }
+
+    /// Calls `access` on the cache for the schema that this connection sees.
+    fn with_shapes<T>(&mut self, access: impl FnOnce(&mut ShapeCache) -> T) -> Result<T> {
+        Ok(match self.shares_schema() {
+            true => access(&mut lock(&self.link.database()?.shapes)),
+            false => access(&mut self.own_shapes),
+        })
     }
 
     pub(crate) fn describe_again(
@@ -197,6 +207,7 @@ impl RemoteConnection {
     }
 
     pub(crate) fn forget_shapes(&mut self) {
+        self.own_shapes.clear();
         self.link.database().into_iter().for_each(|database| lock(&database.shapes).clear());
     }
 }

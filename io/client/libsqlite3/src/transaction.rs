@@ -60,6 +60,16 @@ impl RemoteConnection {
         self.transaction.scope != Scope::Shared || !self.sql.is_autocommit()
     }
 
+    /// Whether the program has a transaction at the owner, in which no other statement or handle is active.
+    pub(crate) fn is_writing_alone(&self) -> bool {
+        let Transaction { scope, writers, .. } = &self.transaction;
+        *scope == Scope::Shared
+            && writers.is_empty()
+            && self.sql.is_writing()
+            && !self.open_queries.has_handle()
+            && !self.has_request_in_flight()
+    }
+
     /// Whether the last error has left the transaction, or the lack of one, as it was.
     pub(crate) fn is_intact(&self) -> bool {
         self.sql.in_transaction() || self.sql.is_autocommit()
@@ -162,6 +172,9 @@ impl RemoteConnection {
     /// Notes the effect of a statement on the open transaction.
     pub(crate) fn record(&mut self, kind: StatementKind, writes: bool) {
         let is_control = kind.controls_transaction() || kind == StatementKind::Savepoint;
+        if !matches!(kind, StatementKind::Query | StatementKind::Dml | StatementKind::With) {
+            self.own_shapes.clear();
+        }
         let access = &mut self.transaction.access;
         self.writes += u64::from(writes || is_control && *access >= Access::Write);
         *access = (*access).max(match kind {
@@ -183,6 +196,7 @@ impl RemoteConnection {
             self.transaction.writers.clear();
         }
         self.transaction.scope = Scope::Shared;
+        self.batch.end();
         if mem::take(&mut self.transaction.access) == Access::SchemaChange {
             self.forget_shapes();
         }

@@ -9,8 +9,15 @@ use super::{EXPECTED, URL_VARIABLE};
 use crate::Options;
 
 /// The names of the settings. All but the first two are also options of a URL.
-const KEYS: [&str; 6] =
-    ["url", "database", "token-file", "local-reads", "prefer-server", "deterministic"];
+const KEYS: [&str; 7] = [
+    "url",
+    "database",
+    "token-file",
+    "local-reads",
+    "prefer-server",
+    "deterministic",
+    "batch-inserts",
+];
 
 /// The database to which a name leads.
 #[derive(Clone, PartialEq, Debug)]
@@ -28,6 +35,8 @@ pub struct Target {
     pub prefer_server: Vec<String>,
     /// The functions of the program that count as deterministic, in lower case.
     pub deterministic: Vec<String>,
+    /// Whether the inserts of a transaction are sent in batches.
+    pub batch_inserts: bool,
 }
 
 /// The value of each of [`KEYS`].
@@ -81,7 +90,13 @@ impl Settings {
 
     /// Reads the token. Paths are relative to `directory`. A token in the URL needs settings that are private.
     pub(super) fn resolve(self, directory: &Path, is_private: bool) -> Result<Target, String> {
-        let [url, name, token_file, local_reads, prefer_server, deterministic] = self.0;
+        let [url, name, token_file, local_reads, prefer_server, deterministic, batch_inserts] =
+            self.0;
+        let batch_inserts = match batch_inserts.as_deref() {
+            None | Some("off") => false,
+            Some("" | "on") => true,
+            Some(_) => return Err("`batch-inserts` must be `on` or `off`".to_owned()),
+        };
         let (mut options, database, shard) = match (&url, name) {
             (Some(url), None) => Options::parse(url).map_err(|error| error.to_string())?,
             (None, Some(name)) => in_inherited_cluster(&name)?,
@@ -108,7 +123,15 @@ impl Settings {
             let names = list.iter().flat_map(|list| list.split(','));
             names.map(|name| name.trim().to_ascii_lowercase()).collect()
         });
-        Ok(Target { database, shard, options, local_reads, prefer_server, deterministic })
+        Ok(Target {
+            database,
+            shard,
+            options,
+            local_reads,
+            prefer_server,
+            deterministic,
+            batch_inserts,
+        })
     }
 }
 

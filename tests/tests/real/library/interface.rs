@@ -35,6 +35,18 @@ fn what_cannot_be_exact_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn batched_inserts_are_exact_or_fail_their_transaction() {
+    let site = Site::start(1);
+    site.run(
+        "echo 'batch-inserts = on' >> app.quorate; quorate run -- python3 $SOURCES/batches.py",
+    );
+    let load = "db.executescript('CREATE TABLE many(a); BEGIN')
+db.executemany('INSERT INTO many VALUES(?)', [[it] for it in range(5000)])
+db.commit()";
+    assert!(requests_of(&site, load) < 20);
+}
+
+#[test]
 fn copy_of_a_pointer_file_is_not_the_database() {
     Site::start(1).run("quorate run --map mapped.db=app.quorate -- python3 $SOURCES/copies.py");
 }
@@ -71,6 +83,7 @@ assert db.execute('SELECT a FROM b').fetchall() == [(b'x' * 3000000,)]",
             25,
         ),
         ("for _ in range(100): db.execute('SELECT * FROM t LIMIT 2').fetchall()", 110),
+        ("for it in range(100): db.execute(f'DELETE FROM t WHERE value = {it}')", 110),
     ] {
         let requests = requests_of(&site, script);
         assert!((1..=most).contains(&requests), "{requests} requests: {script}");

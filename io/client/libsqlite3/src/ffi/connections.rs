@@ -85,6 +85,12 @@ fn counters(handles: &mut Handles) -> &ConnectionState {
     handles.remote.sql.state()
 }
 
+/// The same, including those that only a server knows for a deferred insert.
+fn all_counters(handles: &mut Handles) -> &ConnectionState {
+    handles.update_counters();
+    counters(handles)
+}
+
 #[expect(clippy::cast_possible_truncation, reason = "SQLite truncates its counters too")]
 fn truncate(count: i64) -> c_int {
     count as c_int
@@ -120,7 +126,11 @@ replace! {
     }
 
     fn sqlite3_last_insert_rowid(db: DbPtr) -> i64 {
-        with_db(db, |it| _ = counters(it));
+        with_db(db, |it| _ = all_counters(it));
+        None
+    }
+    fn sqlite3_set_last_insert_rowid(db: DbPtr, rowid: i64) -> () {
+        with_db(db, Handles::update_counters);
         None
     }
     fn sqlite3_changes(db: DbPtr) -> c_int {
@@ -130,10 +140,10 @@ replace! {
         with_db(db, |it| counters(it).changes)
     }
     fn sqlite3_total_changes(db: DbPtr) -> c_int {
-        with_db(db, |it| truncate(counters(it).total_changes))
+        with_db(db, |it| truncate(all_counters(it).total_changes))
     }
     fn sqlite3_total_changes64(db: DbPtr) -> i64 {
-        with_db(db, |it| counters(it).total_changes)
+        with_db(db, |it| all_counters(it).total_changes)
     }
     fn sqlite3_get_autocommit(db: DbPtr) -> c_int {
         with_db(db, |it| it.remote.is_autocommit().into())

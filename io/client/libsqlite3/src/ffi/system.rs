@@ -206,13 +206,18 @@ impl Db {
         self.prepare(&format!("SELECT {OUTCOME}()")).map_or_else(|error| error.code, run)
     }
 
+    /// The result code of the connection's last call.
+    pub(crate) fn last_code(&self) -> c_int {
+        // SAFETY: the connection is open.
+        unsafe { system!(sqlite3_extended_errcode(self.0 => DbPtr) -> c_int) }
+    }
+
     /// The error of the connection's last call.
-    pub(super) fn error(&self) -> Error {
+    pub(crate) fn error(&self) -> Error {
         // SAFETY: the connection is open, and its message is never null.
         unsafe {
             let message = CStr::from_ptr(system!(sqlite3_errmsg(self.0 => DbPtr) -> *const c_char));
-            let code = system!(sqlite3_extended_errcode(self.0 => DbPtr) -> c_int);
-            Error::new(code, message.to_string_lossy())
+            Error::new(self.last_code(), message.to_string_lossy())
         }
     }
 
@@ -443,13 +448,13 @@ impl Drop for Stmt {
 }
 
 /// A `SELECT ?, ?, …` that presents a row to the program.
-pub(crate) struct Row {
+pub(crate) struct BoundRow {
     stmt: Stmt,
     /// The statement refers to these without a copy, so they are declared and dropped after it.
     values: Vec<Value>,
 }
 
-impl Row {
+impl BoundRow {
     /// Presents `values`, with the statement of the `former` row if that has the same width.
     pub(crate) fn new(db: &Db, former: Option<Self>, values: Vec<Value>) -> Result<Self> {
         let stmt = match former.filter(|it| it.values.len() == values.len()) {
