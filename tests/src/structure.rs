@@ -93,7 +93,7 @@ fn check_layers(directory: &str, order: &str) {
 fn no_module_of_the_server_imports_one_above_it() {
     check_layers(
         "server/service",
-        "clock counted error escape plaintext random secret_file shutdown timeouts own_defaults
+        "blob_text clock counted error escape plaintext random secret_file shutdown timeouts own_defaults
          admission advice listener api web auth gateway changes hrana native http proxy node",
     );
     check_layers("server", "exit output args api_client commands cli");

@@ -19,6 +19,7 @@
     reason = "the hidden modules are documented for contributors"
 )]
 
+mod blob_text;
 mod clock;
 mod counted;
 mod error;

@@ -1,7 +1,6 @@
 //! Bodies of the routes that run SQL.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quorate_node::sql::Value;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,6 +8,8 @@ use std::fmt;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::blob_text::UNPADDED;
 
 /// Error kind of an insert while the shard's static owner is down.
 pub const OWNER_AWAY: &str = "owner-away";
@@ -100,7 +101,7 @@ pub enum ConsistencyBody {
 
 /// The response to a successful transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SqlResponse<R = ResultBody> {
+pub struct SqlResponse {
     /// The log index that the results reflect.
     pub lsn: u64,
     /// A consistency token. A later query with it, on any node, sees at least this state.
@@ -110,7 +111,7 @@ pub struct SqlResponse<R = ResultBody> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feed: Option<FeedPlace>,
     /// The result of each statement.
-    pub results: Vec<R>,
+    pub results: Vec<ResultBody>,
 }
 
 /// The end of the change feed in the state that a transaction has read or left.
@@ -123,10 +124,10 @@ pub struct FeedPlace {
 
 /// The result of one statement.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ResultBody<R = Vec<Vec<serde_json::Value>>> {
+pub struct ResultBody {
     pub columns: Vec<String>,
     /// The rows; a BLOB is `{"base64": "..."}`.
-    pub rows: R,
+    pub rows: Vec<Vec<serde_json::Value>>,
     /// Rows changed by the statement itself.
     pub affected: u64,
     /// The rowid of the last row that it inserted.
@@ -173,7 +174,7 @@ pub fn value(json: serde_json::Value) -> Result<Value, String> {
             let text =
                 text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
             Value::Blob(
-                STANDARD_NO_PAD
+                UNPADDED
                     .decode(text.trim_end_matches('='))
                     .map_err(|error| format!("blob value is not valid base64: {error}"))?,
             )

@@ -5,13 +5,14 @@
 //! delimited by tab characters, which compact JSON never contains: in a string, a tab is escaped.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use base64::Engine as _;
-use base64::engine::GeneralPurpose;
+use base64::engine::Simd;
 use quorate_client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use quorate_node::spool::{Cell, MalformedCell};
 use quorate_node::sql::{Reply, Request, SpoolId, SpooledRows, Statements, Value};
@@ -19,6 +20,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::Backend;
+use crate::blob_text;
 
 /// A chunk ends with the first row that reaches this size.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -56,10 +58,18 @@ pub(crate) struct RowFormat {
     pub(crate) text: (&'static str, &'static str),
     /// The text before and after the encoded content of a BLOB.
     pub(crate) blob: (&'static str, &'static str),
-    pub(crate) base64: GeneralPurpose,
+    pub(crate) base64: &'static LazyLock<Simd>,
     /// Ends a response whose remaining rows are lost, if the API can express that. Otherwise the
     /// connection is closed in the middle of the response.
     pub(crate) error_entry: Option<fn(&IncompleteResult) -> Vec<u8>>,
+}
+
+/// Appends `rows` as a JSON array, in the same way as spooled ones.
+pub(crate) fn write_rows(out: &mut Vec<u8>, rows: &[Vec<Value>], format: &'static RowFormat) {
+    let mut writer = RowWriter::new(format, rows.first().map_or(0, Vec::len));
+    out.push(b'[');
+    rows.iter().flatten().for_each(|value| writer.write(out, value.into()));
+    out.push(b']');
 }
 
 /// Appends `value` as compact JSON.
@@ -244,6 +254,19 @@ impl RowRenderer {
     }
 }
 
+/// Writes a JSON string without its quotes.
+struct Unquoted;
+
+impl serde_json::ser::Formatter for Unquoted {
+    fn begin_string<W: ?Sized + io::Write>(&mut self, _: &mut W) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn end_string<W: ?Sized + io::Write>(&mut self, _: &mut W) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Converts cells to the JSON text of rows.
 struct RowWriter {
     format: &'static RowFormat,
@@ -286,14 +309,11 @@ impl RowWriter {
         }
         match cell {
             Cell::Text(text) | Cell::TextPart(text) => {
-                // Write a JSON string and remove its quotes.
-                let start = out.len();
-                write_json(out, text);
-                out.pop();
-                out.remove(start);
+                let _ = text
+                    .serialize(&mut serde_json::Serializer::with_formatter(&mut *out, Unquoted));
             }
             Cell::Blob(bytes) | Cell::BlobPart(bytes) | Cell::RawText(bytes) => {
-                out.extend_from_slice(format.base64.encode(bytes).as_bytes());
+                blob_text::append(out, format.base64, bytes);
             }
             scalar => (format.write_scalar)(out, scalar.append_to(None)),
         }

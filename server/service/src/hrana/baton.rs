@@ -9,21 +9,21 @@
 
 use axum::http::StatusCode;
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
 use super::errors::HranaRejection;
 use super::stream::StreamState;
+use crate::blob_text::URL_SAFE;
 
 pub(super) fn encode(state: &StreamState, key: &[u8; 32]) -> String {
     let mut bytes = quorate_codec::encode(state);
     bytes.extend(*blake3::keyed_hash(key, &bytes).as_bytes());
-    BASE64.encode(bytes)
+    URL_SAFE.encode(bytes)
 }
 
 pub(super) fn decode(baton: &str, key: &[u8; 32]) -> Result<StreamState, HranaRejection> {
     let invalid = |message| HranaRejection::new(StatusCode::BAD_REQUEST, "BATON_INVALID", message);
     let malformed = || invalid("malformed baton: send the baton from the previous response");
-    let bytes = BASE64.decode(baton).unwrap_or_default();
+    let bytes = URL_SAFE.decode(baton).unwrap_or_default();
     let (payload, hash) = bytes.split_last_chunk::<32>().ok_or_else(malformed)?;
     // Compared in constant time.
     if blake3::keyed_hash(key, payload) != blake3::Hash::from(*hash) {

@@ -4,8 +4,6 @@
 //! these keys and tags for characters to escape, which takes longer than SQLite needs to produce the
 //! rows. So fixed text is copied, and serde writes only the strings and numbers in between.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quorate_node::sql::{Column, Value};
 use serde_json::value::RawValue;
 
@@ -13,6 +11,7 @@ use super::proto::{
     BatchResult, Description, Error, PipelineResponse, StmtResult, StreamResponse, V1Response,
     WantedRows,
 };
+use crate::blob_text::{self, UNPADDED};
 use crate::gateway::results::{ROW_COUNT_PLACEHOLDER, RowFormat, placeholder, write_json};
 
 /// The format of spooled rows, which equals that of inline rows.
@@ -23,7 +22,7 @@ pub(super) const ROW_FORMAT: RowFormat = RowFormat {
     write_scalar: |out, value| value.write(out),
     text: (r#"{"type":"text","value":""#, r#""}"#),
     blob: (r#"{"type":"blob","base64":""#, r#""}"#),
-    base64: STANDARD_NO_PAD,
+    base64: &UNPADDED,
     error_entry: None,
 };
 
@@ -115,7 +114,9 @@ impl Json for Value {
             Self::Real(value) => append!(out, br#"{"type":"float","value":"#, value),
             Self::Text(text) => append!(out, br#"{"type":"text","value":"#, text),
             Self::Blob(bytes) | Self::RawText(bytes) => {
-                append!(out, br#"{"type":"blob","base64":"#, STANDARD_NO_PAD.encode(bytes));
+                append!(out, br#"{"type":"blob","base64":""#);
+                blob_text::append(out, &UNPADDED, bytes);
+                out.push(b'"');
             }
         }
         out.push(b'}');

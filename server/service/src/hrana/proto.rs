@@ -9,18 +9,12 @@
 
 use std::time::Duration;
 
-use base64::engine::DecodePaddingMode;
-use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
-use base64::{Engine as _, alphabet};
+use base64::Engine as _;
 use quorate_node::sql::{Rows, SpooledRows, Value};
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Accepts base64 with or without padding. Responses omit the padding, as sqld does.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
-    &alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
-);
+use crate::blob_text::UNPADDED;
 
 /// The body of `POST v2/pipeline` and `v3/pipeline`.
 #[derive(Debug, Deserialize)]
@@ -286,7 +280,7 @@ impl TryFrom<ValueFields> for RequestValue {
         Ok(Self(match (r#type, value) {
             (ValueType::Null, _) => Value::Null,
             (ValueType::Blob, _) => Value::Blob(
-                BASE64
+                UNPADDED
                     .decode(required(base64, "base64")?)
                     .map_err(|error| format!("blob value is not valid base64: {error}"))?,
             ),

@@ -6,7 +6,6 @@
 
 use axum::response::Response;
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quorate_node::sql::{StatementKind, Value};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
@@ -21,6 +20,7 @@ use super::stream::StreamExecutor;
 use super::{JsonRequest, RequestContext};
 use crate::api::sql;
 use crate::api::sql::SqlArgs;
+use crate::blob_text::UNPADDED;
 use crate::gateway::results::{RowFormat, array_placeholder, write_json};
 
 /// The response to `GET version`. Like sqld's, it has a name, a version number and details.
@@ -195,7 +195,7 @@ impl Serialize for PlainValue<'_> {
             Value::Real(real) => real.serialize(serializer),
             Value::Text(text) => text.serialize(serializer),
             Value::Blob(bytes) | Value::RawText(bytes) => {
-                serializer.collect_map([("base64", STANDARD_NO_PAD.encode(bytes))])
+                serializer.collect_map([("base64", UNPADDED.encode(bytes))])
             }
         }
     }

@@ -7,8 +7,6 @@ use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_node::ClusterError;
 use quorate_node::CommandError;
 use quorate_node::configuration::UserRole;
@@ -18,16 +16,14 @@ use quorate_node::sql::{
     Statement, Statements, Value,
 };
 use quorate_node::{DatabaseId, Index, LogId, Term};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use crate::admission::RETRY_AFTER_SECONDS;
-use crate::api::sql::{
-    ConsistencyBody, FeedPlace, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody,
-};
+use crate::api::sql::{ConsistencyBody, FeedPlace, SqlArgs, SqlBody, StatementBody};
 use crate::auth::{Need, Principal};
-use crate::gateway::results::{HeldResults, RowFormat, array_placeholder, write_json};
+use crate::blob_text::PADDED;
+use crate::gateway::results::{HeldResults, RowFormat, placeholder, write_json, write_rows};
 use crate::gateway::{Backend, describe_node_error, errors};
 use crate::http::App;
 use crate::web::error_response;
@@ -36,15 +32,14 @@ use crate::web::request_body::LargeJson;
 /// The longest timeout that a request can ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// The format of spooled rows, which equals that of [`value_to_json`].
 static ROW_FORMAT: RowFormat = RowFormat {
     content_type: "application/json",
     row: ("[", "]"),
     separator: ",",
-    write_scalar: |out, value| write_json(out, &value_to_json(value)),
+    write_scalar,
     text: ("\"", "\""),
     blob: (r#"{"base64":""#, r#""}"#),
-    base64: BASE64,
+    base64: &PADDED,
     error_entry: None,
 };
 
@@ -138,8 +133,7 @@ pub(crate) async fn run(
     let token = response.shard.map(|shard| token(shard, at));
     let feed = rows.last().and_then(|rows| rows.feed_position.as_deref());
     let feed = feed.map(|at| FeedPlace { position: at.to_string(), lsn: at.lsn() });
-    let results = rows.into_iter().map(result).collect();
-    held.respond(&SqlResponse { lsn: at.index.0, token, feed, results }, &ROW_FORMAT)
+    held.respond_with(response_text(at.index.0, token, feed, &rows), &ROW_FORMAT)
 }
 
 fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<Op, String> {
@@ -213,37 +207,55 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
     Ok(Statement { sql, args, named, ..Statement::default() })
 }
 
-/// The rows of a statement in a response.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum JsonRows {
-    Inline(Vec<Vec<serde_json::Value>>),
-    Spooled(Box<RawValue>),
-}
-
-fn result(rows: Rows) -> ResultBody<JsonRows> {
-    let spooled = rows.spooled.map(|handle| *handle);
-    let row = |row: Vec<Value>| row.into_iter().map(value_to_json).collect();
-    ResultBody {
-        columns: rows.columns.into_iter().map(|column| column.name).collect(),
-        rows: match spooled {
-            Some(handle) => JsonRows::Spooled(array_placeholder(handle)),
-            None => JsonRows::Inline(rows.rows.into_iter().map(row).collect()),
-        },
-        affected: rows.affected,
-        last_insert_rowid: rows.last_insert_rowid,
+/// Writes an [`SqlResponse`](crate::api::sql::SqlResponse). Serde would need a copy of every value, and
+/// would scan the base64 of a BLOB for characters to escape.
+fn response_text(
+    lsn: u64,
+    token: Option<String>,
+    feed: Option<FeedPlace>,
+    results: &[Rows],
+) -> Vec<u8> {
+    fn field(out: &mut Vec<u8>, start: &str, value: Option<impl serde::Serialize>) {
+        if let Some(value) = value {
+            out.extend_from_slice(start.as_bytes());
+            write_json(out, &value);
+        }
     }
+    let mut text = Vec::with_capacity(256);
+    let out = &mut text;
+    field(out, r#"{"lsn":"#, Some(lsn));
+    field(out, r#","token":"#, token);
+    field(out, r#","feed":"#, feed);
+    out.extend_from_slice(br#","results":["#);
+    for (index, result) in results.iter().enumerate() {
+        out.extend((index > 0).then_some(b','));
+        field(
+            out,
+            r#"{"columns":"#,
+            Some(Vec::from_iter(result.columns.iter().map(|it| &it.name))),
+        );
+        out.extend_from_slice(br#","rows":"#);
+        match &result.spooled {
+            Some(handle) => out.extend(format!("[{}]", placeholder(**handle)).bytes()),
+            None => write_rows(out, &result.rows, &ROW_FORMAT),
+        }
+        field(out, r#","affected":"#, Some(result.affected));
+        field(out, r#","last_insert_rowid":"#, result.last_insert_rowid);
+        out.push(b'}');
+    }
+    out.extend_from_slice(b"]}");
+    text
 }
 
-fn value_to_json(value: Value) -> serde_json::Value {
+fn write_scalar(out: &mut Vec<u8>, value: Value) {
     match value {
-        Value::Null => serde_json::Value::Null,
-        Value::Integer(integer) => integer.into(),
+        Value::Integer(integer) => write_json(out, &integer),
         // JSON has no infinity, so use SQLite's text for it.
-        Value::Real(real) if real.is_infinite() => json!(if real > 0.0 { "Inf" } else { "-Inf" }),
-        Value::Real(real) => real.into(),
-        Value::Text(text) => text.into(),
-        Value::Blob(bytes) | Value::RawText(bytes) => json!({ "base64": BASE64.encode(bytes) }),
+        Value::Real(real) if real.is_infinite() => {
+            write_json(out, if real > 0.0 { "Inf" } else { "-Inf" })
+        }
+        Value::Real(real) => write_json(out, &real),
+        _ => out.extend_from_slice(b"null"),
     }
 }
 
@@ -301,10 +313,24 @@ mod tests {
 
     #[test]
     fn spooled_rows_are_rendered_like_inline_rows() {
-        let inline = result(Rows { rows: sample_rows(), ..Rows::default() }).rows;
+        let spooled: Vec<Vec<serde_json::Value>> =
+            serde_json::from_str(&format!("[{}]", render_sample(&ROW_FORMAT))).unwrap();
         assert!(
-            format!("[{}]", render_sample(&ROW_FORMAT)) == serde_json::to_string(&inline).unwrap()
+            spooled == rows_of(sample_rows())
+                && spooled[2] == [json!("Inf"), json!(1), json!({ "base64": "" })]
         );
+    }
+
+    /// The rows as a client of the API reads them.
+    fn rows_of(rows: Vec<Vec<Value>>) -> Vec<Vec<serde_json::Value>> {
+        let results = [
+            Rows { last_insert_rowid: Some(1), ..Rows::default() },
+            Rows { rows, ..Rows::default() },
+        ];
+        let text = response_text(7, Some("t".to_owned()), None, &results);
+        let mut response: crate::api::sql::SqlResponse = serde_json::from_slice(&text).unwrap();
+        assert_eq!(serde_json::to_vec(&response).unwrap().len(), text.len());
+        response.results.remove(1).rows
     }
 
     #[test]
@@ -321,7 +347,7 @@ mod tests {
             let parsed = value(text.clone()).unwrap();
             assert_eq!(parsed, expected);
             if text != json!(true) {
-                assert_eq!(value_to_json(parsed), text);
+                assert_eq!(rows_of(vec![vec![parsed]]), [[text]]);
             }
         }
         for wrong in [json!([1]), json!({ "base64": 1 }), json!({ "base64": "?" }), json!({})] {
