@@ -242,12 +242,17 @@ impl<R: AsyncRead + Unpin> AsyncRead for MeteredReader<R> {
                 return Poll::Ready(Err(error));
             }
         }
-        let length = buffer.remaining().min(READ_BYTES_MAX);
-        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(length));
-        ready!(Pin::new(inner).poll_read(context, &mut part))?;
-        let read = part.filled().len();
-        buffer.advance(read);
-        *buffered += read;
+        let before = buffer.filled().len();
+        if buffer.remaining() <= READ_BYTES_MAX {
+            ready!(Pin::new(inner).poll_read(context, buffer))?;
+        } else {
+            // A part of the buffer has to be zeroed first, which takes longer than a short read.
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(READ_BYTES_MAX));
+            ready!(Pin::new(inner).poll_read(context, &mut part))?;
+            let read = part.filled().len();
+            buffer.advance(read);
+        }
+        *buffered += buffer.filled().len() - before;
         Poll::Ready(Ok(()))
     }
 }
