@@ -384,7 +384,8 @@ pub(super) fn looks_like_formula(text: &str) -> bool {
 /// some locales, a spreadsheet also starts a new cell at a semicolon or a tab.
 pub(super) fn push_csv_field(output: &mut String, text: &str, must_quote: bool) {
     let is_plain = !text.is_empty()
-        && !text.bytes().any(|byte| matches!(byte, b',' | b';' | b'\t' | b'"' | b'\n' | b'\r'))
+        && memchr::memchr3(b',', b';', b'\t', text.as_bytes()).is_none()
+        && memchr::memchr3(b'"', b'\n', b'\r', text.as_bytes()).is_none()
         && !text.starts_with(' ')
         && !text.ends_with(' ');
     match is_plain && !must_quote {

@@ -54,7 +54,7 @@ impl CsvWriter {
         }
         output.push('\n');
         let line = &output[start..];
-        if line[..line.len() - 1].contains(['\r', '\n'])
+        if memchr::memchr2(b'\r', b'\n', &line.as_bytes()[..line.len() - 1]).is_some()
             && swallows_rows(line, self.separator, row.len())
         {
             // A line end other than the value's shows that the quotes are intended.
@@ -66,7 +66,7 @@ impl CsvWriter {
     fn is_ambiguous(&self, text: &str) -> bool {
         text == NULL_MARK
             || text.trim().len() != text.len()
-            || text.contains(['|', char::from(self.separator)])
+            || memchr::memchr2(b'|', self.separator, text.as_bytes()).is_some()
             || NumberFormat::PLAIN.parse_quantity(text).is_some()
             || NumberFormat::PLAIN.advice(text).is_some()
             || parse_blob_literal(text).is_some()
