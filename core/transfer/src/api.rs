@@ -100,7 +100,7 @@ pub enum CopyMessage {
         /// The lowest acceptable snapshot index.
         at_least: Index,
     },
-    /// Donor to receiver: the snapshot is being created. Repeated as a keepalive.
+    /// Donor to receiver: the snapshot is being created or checked. Repeated as a keepalive.
     Preparing {
         /// The ID of the transfer, from the receiver's request.
         transfer: u64,
@@ -393,7 +393,7 @@ pub enum CopyResult {
         /// The damage that was found, which is always a [`Fault::Corrupt`].
         fault: Fault,
     },
-    /// The snapshot is still being created and has grown. Reported about once a second.
+    /// The snapshot is still being created or checked, with progress. Reported about once a second.
     Exporting {
         /// The ID of the export, repeated from the call.
         export: u64,

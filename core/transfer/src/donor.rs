@@ -1,6 +1,6 @@
 //! The sending side of a snapshot transfer: one snapshot, shared by all receivers that fetch it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::api::{ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult, SnapshotSource};
@@ -212,10 +212,17 @@ impl SnapshotDonor {
         }
     }
 
-    /// Records progress in creating the snapshot.
+    /// Records progress in creating the snapshot, or in checking it. The last chunk waits for that check,
+    /// and its receivers must not give up meanwhile.
     pub fn on_progress(&mut self, now: Time) {
         self.last_progress = now;
         self.stalled = false;
+        for receiver in BTreeSet::from_iter(self.reading.iter().map(|(receiver, _)| *receiver)) {
+            if let Some(heard) = self.receivers.get_mut(&receiver) {
+                (*heard, self.last_used) = (now, now);
+                self.send(receiver.0, CopyMessage::Preparing { transfer: receiver.1 });
+            }
+        }
     }
 
     /// Offers the finished snapshot to all receivers. `base` is the log's metadata for its

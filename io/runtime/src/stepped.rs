@@ -13,8 +13,8 @@ use quorate_node::transfer::{CopyCall, CopyResult};
 use quorate_node::{LogId, NodeId};
 
 use super::engines::{Engines, TaggedResponse};
-use super::transfers::{ExportSource, Receiver, ShardTransfers, open_export};
-use quorate_copies::{CopyFiles, SnapshotSource};
+use super::transfers::{Export, ExportSource, Receiver, ShardTransfers};
+use quorate_copies::CopyFiles;
 use quorate_sqlite::spool::{RESULT_BYTES_DEFAULT, Spooler};
 use quorate_sqlite::{BRIEF_TIME, ensure_temp_dir};
 
@@ -22,7 +22,7 @@ use quorate_sqlite::{BRIEF_TIME, ensure_temp_dir};
 /// the calling thread and one at a time. Background work becomes [steps](quorate_sqlite::task::take_steps).
 pub struct SteppedCopies {
     files: CopyFiles,
-    exports: BTreeMap<u64, SnapshotSource>,
+    exports: BTreeMap<u64, Export>,
     receiver: Receiver,
     incoming: BTreeMap<LogId, ShardTransfers>,
     engines: Engines,
@@ -99,9 +99,9 @@ impl SteppedCopies {
                 return Some(self.export(log, export, ExportSource::Upload(upload)));
             }
             CopyCall::Read { export, at, len, known, compress } => {
-                let source = self.exports.get_mut(&export)?;
-                let limited = source.limit_wal_growth();
-                (export, limited.and_then(|_| source.read(at, len, known, compress)))
+                let open = self.exports.get_mut(&export)?;
+                let limited = open.source.limit_wal_growth();
+                (export, limited.and_then(|_| open.read(at, len, known, compress)))
             }
             CopyCall::EndExport { export } => {
                 self.exports.remove(&export);
@@ -121,10 +121,10 @@ impl SteppedCopies {
     }
 
     fn export(&mut self, log: LogId, export: u64, source: ExportSource) -> CopyResult {
-        match open_export(&self.files, (log, export, source), || true) {
-            Ok(source) => {
-                let (at, bytes) = (source.position(), source.bytes());
-                self.exports.insert(export, source);
+        match Export::open(&self.files, (log, export, source), || true) {
+            Ok(open) => {
+                let (at, bytes) = (open.source.position(), open.source.bytes());
+                self.exports.insert(export, open);
                 CopyResult::Exported { export, at, bytes }
             }
             Err(fault) => CopyResult::ExportFailed { export, fault },

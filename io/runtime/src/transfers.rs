@@ -1,15 +1,14 @@
 //! Runs the file operations of snapshot transfers: one thread per outgoing snapshot, and a pool for
 //! incoming ones.
 
+mod export;
 mod receive_pool;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 
 use quorate_node::engine::Fault;
 use quorate_node::transfer::{CopyCall, CopyResult};
@@ -18,33 +17,20 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tracing::warn;
 
+pub(super) use self::export::{Export, ExportSource};
 use self::receive_pool::ReceivePool;
 pub(super) use self::receive_pool::{CopyResponse, Receiver, ShardTransfers};
 use super::engines::EngineClosed;
 use super::handle::{SnapshotError, SnapshotResult, UploadResult};
 use super::snapshot::{Snapshot, stream_chunks};
-use quorate_copies::{CopyFiles, EvictionPolicy, OutgoingFile, SnapshotSource, UploadFile};
-use quorate_sqlite::check_copy_pages;
+use quorate_copies::{CopyFiles, EvictionPolicy, SnapshotSource, UploadFile};
 
 type Call = (LogId, CopyCall);
 
-/// Interval for maintaining an idle outgoing snapshot, and for reporting that a snapshot is still
-/// being created.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-
-struct Export {
+struct ExportThread {
     calls: mpsc::Sender<Call>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
-}
-
-/// The data that an export sends.
-#[derive(Clone, Copy)]
-pub(super) enum ExportSource {
-    /// The shard's live copy.
-    Live(Generation),
-    /// A file that was uploaded to this node.
-    Upload(u64),
 }
 
 /// All snapshot transfers of a node.
@@ -52,7 +38,7 @@ pub(super) struct Transfers {
     files: CopyFiles,
     responses: UnboundedSender<CopyResponse>,
     receivers: ReceivePool,
-    exports: BTreeMap<u64, Export>,
+    exports: BTreeMap<u64, ExportThread>,
     /// The id of the next local snapshot (backup). It counts down from `u64::MAX` to stay clear of
     /// the core's export ids.
     next_local_id: u64,
@@ -159,9 +145,9 @@ impl Transfers {
         let stop = Arc::new(AtomicBool::new(false));
         let (files, responses, stopped) =
             (self.files.clone(), self.responses.clone(), stop.clone());
-        let work = move || run_export(&files, (log, export, source), &queue, &responses, &stopped);
+        let work = move || export::run(&files, (log, export, source), &queue, &responses, &stopped);
         match quorate_sqlite::task::sql_thread(format!("export-{}", log.0)).spawn(work) {
-            Ok(thread) => _ = self.exports.insert(export, Export { calls, stop, thread }),
+            Ok(thread) => _ = self.exports.insert(export, ExportThread { calls, stop, thread }),
             Err(error) => {
                 let fault = Fault::Io(format!("cannot spawn a snapshot thread: {error}"));
                 let _ = self.responses.send((log, CopyResult::ExportFailed { export, fault }));
@@ -203,89 +189,4 @@ pub(super) fn begin_upload(files: &CopyFiles, log: LogId) -> UploadResult {
     let number = getrandom::u64().map_err(describe).map_err(Fault::Io);
     let file = number.and_then(|number| UploadFile::begin(files, log, number));
     file.map_err(SnapshotError::Failed)
-}
-
-/// Opens the data of an export. Fails if `should_continue` returns false meanwhile.
-pub(super) fn open_export(
-    files: &CopyFiles,
-    (log, export, source): (LogId, u64, ExportSource),
-    should_continue: impl FnMut() -> bool + Clone + Send + 'static,
-) -> Result<SnapshotSource, Fault> {
-    match source {
-        // Reads verify checksums. This keeps damage with valid checksums from spreading.
-        ExportSource::Live(live) => {
-            check_copy_pages(&files.copy(log, live), should_continue.clone()).and_then(|()| {
-                SnapshotSource::pin(
-                    files,
-                    log,
-                    live,
-                    export,
-                    EvictionPolicy::Evict,
-                    should_continue,
-                )
-            })
-        }
-        ExportSource::Upload(upload) => {
-            OutgoingFile::from_upload(files, log, upload).map(SnapshotSource::file)
-        }
-    }
-}
-
-/// The body of an export thread: opens the source and serves chunk reads until the export ends.
-fn run_export(
-    files: &CopyFiles,
-    (log, export, source): (LogId, u64, ExportSource),
-    queue: &mpsc::Receiver<Call>,
-    responses: &UnboundedSender<CopyResponse>,
-    stopped: &Arc<AtomicBool>,
-) {
-    let (mut last_report, progress, stopped) = (Instant::now(), responses.clone(), stopped.clone());
-    let should_continue = move || {
-        if last_report.elapsed() >= MAINTENANCE_INTERVAL {
-            last_report = Instant::now();
-            let _ = progress.send((log, CopyResult::Exporting { export }));
-        }
-        !stopped.load(Ordering::Relaxed)
-    };
-    let mut source = match open_export(files, (log, export, source), should_continue) {
-        Ok(source) => source,
-        Err(fault) => {
-            return drop(responses.send((log, CopyResult::ExportFailed { export, fault })));
-        }
-    };
-    let (at, bytes) = (source.position(), source.bytes());
-    let _ = responses.send((log, CopyResult::Exported { export, at, bytes }));
-    loop {
-        let response = match next_call(&mut source, queue) {
-            Ok(Some((_, CopyCall::Read { at, len, known, compress, .. }))) => {
-                match source.read(at, len, known, compress) {
-                    Ok((hash, data)) => CopyResult::Read { export, hash, data },
-                    Err(fault) => CopyResult::ExportFailed { export, fault },
-                }
-            }
-            Ok(Some(_)) => continue,
-            Ok(None) => return,
-            Err(fault) => CopyResult::ExportFailed { export, fault },
-        };
-        let is_final = matches!(response, CopyResult::ExportFailed { .. });
-        if responses.send((log, response)).is_err() || is_final {
-            return;
-        }
-    }
-}
-
-/// Waits for the next call, doing the snapshot's maintenance in the meantime. Returns `None` when
-/// the channel is closed.
-fn next_call(
-    source: &mut SnapshotSource,
-    queue: &mpsc::Receiver<Call>,
-) -> Result<Option<Call>, Fault> {
-    loop {
-        let wait = if source.limit_wal_growth()? { Duration::ZERO } else { MAINTENANCE_INTERVAL };
-        match queue.recv_timeout(wait) {
-            Ok(call) => return Ok(Some(call)),
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Ok(None),
-        }
-    }
 }

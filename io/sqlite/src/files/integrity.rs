@@ -24,9 +24,15 @@ pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
     run_check(conn, "PRAGMA main.integrity_check(1)")
 }
 
+/// Lets a connection keep the indexes in memory, in which a check looks up every row.
+pub(super) fn enlarge_cache(conn: &Connection) -> rusqlite::Result<()> {
+    conn.execute_batch(&open::cache_size_sql(open::share()))
+}
+
 fn run_check(conn: &Connection, pragma: &str) -> Result<(), Fault> {
     let damage = DamageWatch::start();
     let report = checksum_vfs::check_only_structure(conn)
+        .and_then(|()| enlarge_cache(conn))
         .and_then(|()| conn.execute_batch("PRAGMA ignore_check_constraints = ON"))
         .and_then(|()| conn.query_row(pragma, [], |row| Ok(row.get_ref(0)?.as_bytes()?.to_vec())));
     let report = damage.check(report.map_err(fault))?;
