@@ -434,7 +434,7 @@ pub struct ShardLimits {
     /// down after twice this time. Also how long a new leader waits to hear from its peers.
     pub grace_period: Duration,
     /// An empty copy uses a full sync instead of log replay if its peers have at least this many
-    /// entries.
+    /// entries, or this many times 16 KiB.
     pub full_sync_threshold: u64,
     /// Chunk size of a full sync in bytes, at most `quorate_transfer::ChunkLayout::CHUNK_MAX`.
     pub chunk_bytes: u32,

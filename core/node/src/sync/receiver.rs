@@ -394,6 +394,8 @@ impl Receiver {
 
     /// Decides whether an empty copy keeps waiting for a snapshot or replays the log.
     fn check_empty_copy(&mut self, cx: &mut Context, reports: &Reports, shard: ShardRef<'_>) {
+        /// A few large transactions take as long to replay as many small ones.
+        const BYTES_PER_ENTRY: u64 = 16 * 1024;
         let log = shard.shard.log;
         let Some(empty) = self.empty_copies.get_mut(&log) else { return };
         let since = *empty.since.get_or_insert(cx.now);
@@ -402,11 +404,15 @@ impl Receiver {
         let donors = self.donors(cx, reports, shard);
         let viable =
             donors.iter().filter(|d| d.usable && !d.in_backoff && !failed_donors.contains(&d.node));
-        let max_applied = viable.filter_map(|donor| donor.applied).max();
+        let amount = |report: &quorate_sql::copy_report::CopyReport| {
+            report.applied.0.max(report.bytes / BYTES_PER_ENTRY)
+        };
+        let max_amount =
+            viable.filter_map(|donor| reports.report(log, donor.node).map(amount)).max();
         let fetching = self.incoming.contains_key(&log);
-        let keep_waiting = match max_applied {
-            Some(index) => {
-                cx.node_config.shards.is_some_and(|limits| index.0 >= limits.full_sync_threshold)
+        let keep_waiting = match max_amount {
+            Some(amount) => {
+                cx.node_config.shards.is_some_and(|limits| amount >= limits.full_sync_threshold)
             }
             None => cx.now.since(since) < REPORT_WAIT,
         };

@@ -426,6 +426,45 @@ fn donor_with_a_hung_disk_refuses_its_receivers() {
 }
 
 #[test]
+fn receiver_waits_for_the_last_chunk_while_the_check_of_the_copy_progresses() {
+    let second = |at: u64| Time::from_millis(at * 1000);
+    let (id, goal) =
+        ((NodeId(8), 1), TransferGoal::Copy { generation: Generation(2), at_least: Index(5) });
+    let mut receiver =
+        SnapshotReceiver::new((1, NodeId(7)), goal, &ShardLimits::default(), second(0));
+    let mut donor = SnapshotDonor::new(3, (SOURCE, Index(5)), 64, second(0));
+    donor.add_receiver(second(0), id);
+    donor.on_snapshot_ready(
+        Some(Snapshot { index: Index(9), ..Default::default() }),
+        Position::default(),
+        10,
+    );
+    let mut failed_at = None;
+    for at in 1..200 {
+        if at < 100 {
+            donor.on_progress(second(at));
+        }
+        donor.tick(second(at));
+        while let Some(action) = donor.next_action() {
+            if let DonorAction::Send(_, message) = action {
+                receiver.on_message(second(at), message);
+            }
+        }
+        if at == 1 {
+            receiver.on_answer(second(1), CopyResult::Receiving { transfer: 1, known: Vec::new() });
+            donor.fetch(second(1), id, (0, None, false));
+        }
+        receiver.tick(second(at));
+        if std::iter::from_fn(|| receiver.next_action())
+            .any(|it| matches!(it, ReceiverAction::DonorFailed { .. }))
+        {
+            failed_at.get_or_insert(at);
+        }
+    }
+    assert!(failed_at.is_some_and(|at| at > 100), "{failed_at:?}");
+}
+
+#[test]
 fn reports_of_a_removed_server_are_forgotten() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let removed = world.id(2);
@@ -762,6 +801,23 @@ fn new_server_uses_a_snapshot_only_for_a_long_log() {
         // The new copy accepts writes.
         assert_done(&write(&mut world, late, insert(1_000_000)));
     }
+}
+
+#[test]
+fn new_server_uses_a_snapshot_for_a_short_log_of_large_transactions() {
+    let (mut world, log) = demo(2);
+    let rows =
+        |batch: i64| (0..3000).flat_map(move |key| insert(batch * 3000 + key).into_statements());
+    for batch in 0..30 {
+        assert_done(&write(&mut world, 0, Work::new(rows(batch).collect())));
+    }
+    world.run(SECOND * 30);
+    let full_sync_threshold = world.shard(0, log).applied().0 + 10;
+    let late = world.add("late", Defaults::default());
+    world[late].config.shards = Some(ShardLimits { full_sync_threshold, ..ShardLimits::default() });
+    world.start(late);
+    world.wait(SECOND * 10, |w| online_count(w, 0, "demo") == 3);
+    assert_eq!(transfer_counts(&world, late).2.len(), 1);
 }
 
 #[test]
