@@ -20,8 +20,8 @@ use crate::output::{print, print_json};
 /// Template of the progress bar.
 pub(super) const PROGRESS_TEMPLATE: &str =
     "{prefix} [{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {msg}";
-/// Interval between progress requests.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest interval between progress requests. A short sync is polled more often.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// Delay before the progress bar explains why a sync has not started.
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(10);
 
@@ -161,7 +161,8 @@ fn wait_for_sync(
         bar
     };
     let bars: Vec<ProgressBar> = awaited.iter().map(|sync| bar(&sync.shard)).collect();
-    let deadline = Instant::now() + Duration::from_secs(args.timeout);
+    let started = Instant::now();
+    let deadline = started + Duration::from_secs(args.timeout);
     loop {
         let copies: Vec<CopyStatusView> = client.get(&format!("/db/{database}/copies"))?;
         let (mut pending, mut failed) = (0, Vec::new());
@@ -199,7 +200,7 @@ fn wait_for_sync(
                 awaited.len()
             )));
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep((started.elapsed() / 20).clamp(POLL_INTERVAL_MAX / 25, POLL_INTERVAL_MAX));
     }
 }
 
