@@ -22,6 +22,8 @@ pub(super) struct Environment {
     /// this node does not back up.
     pub wall: Option<Stamp>,
     pub backlog: BacklogLimits,
+    /// The number of this node's shards that are not idle.
+    pub busy_shards: u32,
     pub limits: ShardLimits,
     pub policy: Arc<ShardPolicy>,
     pub disks: DiskSpace,
@@ -35,7 +37,17 @@ impl Environment {
     pub(super) fn new(limits: ShardLimits, now: Time) -> Self {
         let (policy, disks) = (Arc::default(), DiskSpace::default());
         let backlog = BacklogLimits::default();
-        Self { now, wall: None, backlog, limits, policy, disks, sealed: false, role_since: now }
+        Self {
+            now,
+            wall: None,
+            backlog,
+            busy_shards: 1,
+            limits,
+            policy,
+            disks,
+            sealed: false,
+            role_since: now,
+        }
     }
 
     /// A new leader does not know its followers' progress yet.

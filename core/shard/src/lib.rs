@@ -313,7 +313,7 @@ impl Shard {
     fn next_deadline(&self) -> Option<Time> {
         let deadlines = [
             self.next_expiry_check,
-            self.copy.delay_deadline(),
+            self.copy.delay_deadline(&self.env),
             self.writer.delay_deadline(&self.env, &self.transactions),
             self.transactions.next_deadline(),
             self.grace.next_deadline(),
@@ -1136,6 +1136,11 @@ impl Shard {
     /// Sets this log's part of what the node retains for the backup.
     pub fn set_backlog_limits(&mut self, limits: BacklogLimits) {
         self.env.backlog = limits;
+    }
+
+    /// Sets the number of this node's shards that are not idle.
+    pub fn set_busy_shards(&mut self, count: usize) {
+        self.env.busy_shards = count.try_into().unwrap_or(u32::MAX);
     }
 
     /// Approximately the size of the entries that the backup has not stored.

@@ -21,7 +21,12 @@ use quorate_sql::Position;
 /// How long a follower may delay committed entries in order to apply several in one SQLite
 /// transaction, whose commit costs more than the changes of a small entry do. Writers do not wait
 /// for this, a waiting read ends the delay, and an entry that follows a pause is applied at once.
-const APPLY_DELAY_MAX: Duration = Duration::from_millis(25);
+///
+/// Writes that are spread over many shards reach each one less often, so the delay grows with their number.
+fn apply_delay(env: &Environment) -> Duration {
+    const PER_SHARD: Duration = Duration::from_micros(2_500);
+    PER_SHARD * env.busy_shards.clamp(10, 100)
+}
 
 /// The copy's progress through the log.
 #[derive(Debug, Default)]
@@ -126,8 +131,8 @@ pub(crate) enum ApplyStep {
 
 impl LocalCopy {
     /// When delayed entries must be submitted, if there are any.
-    pub(crate) fn delay_deadline(&self) -> Option<Time> {
-        self.apply_state.delaying.then(|| self.apply_state.last_submit + APPLY_DELAY_MAX)
+    pub(crate) fn delay_deadline(&self, env: &Environment) -> Option<Time> {
+        self.apply_state.delaying.then(|| self.apply_state.last_submit + apply_delay(env))
     }
 
     /// Whether every entry up to `index` has been submitted to the engine.
@@ -195,7 +200,7 @@ impl LocalCopy {
     fn should_delay_apply(&self, raft: &Raft, env: &Environment, has_reads: bool) -> bool {
         let pending = self.apply_state.next <= raft.commit();
         let many = self.apply_state.next.0 + env.limits.delayed_entries_max <= raft.commit().0;
-        let early = env.now < self.apply_state.last_submit + APPLY_DELAY_MAX;
+        let early = env.now < self.apply_state.last_submit + apply_delay(env);
         pending && !many && early && !raft.is_leader() && !has_reads
     }
 

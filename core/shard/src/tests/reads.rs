@@ -103,6 +103,23 @@ fn follower_applies_a_write_without_delay_only_while_local_reads_are_expected() 
 }
 
 #[test]
+fn follower_delays_writes_for_longer_if_its_node_has_many_busy_shards() {
+    for (busy_shards, is_delayed) in [(1, false), (100, true)] {
+        let (mut world, owner) = World::caught_up(&[A, B, C]);
+        let other = world.other_than(owner);
+        world.with(other, |shard, _| shard.set_busy_shards(busy_shards));
+        world.run(1000);
+        for key in [1, 2] {
+            world.write_ok(owner, insert(key));
+            world.run(110);
+        }
+        assert_eq!(world.keys(other).contains(&2), !is_delayed, "{busy_shards}");
+        world.run(250);
+        assert!(world.keys(other).contains(&2));
+    }
+}
+
+#[test]
 fn default_read_waits_one_second_for_a_silent_owner_and_later_ones_do_not() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);

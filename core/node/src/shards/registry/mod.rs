@@ -151,6 +151,7 @@ impl ShardRegistry {
         let shard = self.all.get_mut(&log)?;
         shard.set_wall_clock(self.wall);
         shard.set_backlog_limits(self.backlog);
+        shard.set_busy_shards(self.awake.len());
         shard.set_disks(&self.disks);
         self.idle.set_timing(shard.log_mut());
         if shard.is_idle() {
