@@ -127,6 +127,20 @@ fn every_endpoint_enforces_its_required_role() {
 }
 
 #[test]
+fn token_that_is_given_for_its_name_is_not_logged() {
+    let lab = Lab::loopback();
+    let nodes = with_users(&lab, 1);
+    let token = add_token(&nodes[0], "bob", "second");
+    nodes[0].run(&["user", "token", "drop", "bob", &token]).assert(1, &["not its name"]);
+    nodes[0].run_ok(&["user", "token", "drop", "bob", "second"]);
+    eventually("the drop is logged", WAIT_TIMEOUT, || match nodes[0].log() {
+        log if log.contains("drop-token") => Ok(()),
+        log => Err(log),
+    });
+    assert!(!nodes[0].log().contains(&token));
+}
+
+#[test]
 fn token_creation_and_revocation_reach_all_nodes() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 3);

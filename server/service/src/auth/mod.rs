@@ -48,7 +48,7 @@ use self::rate_limit::{FailureLimiter, PasswordLimiter};
 use self::signed::SignedTokenVerifier;
 pub use self::signed::{ISSUED_AHEAD_MAX, format_public_key, parse_public_key};
 use self::tokens::Tokens;
-pub(crate) use self::tokens::{generate, is_expired};
+pub(crate) use self::tokens::{generate, is_expired, looks_like_token};
 use crate::api::users::Password;
 use crate::api::view::RESTORING;
 pub use crate::clock::unix_time;

@@ -79,6 +79,13 @@ pub(crate) fn is_expired(token: &AccessToken, now: u64) -> bool {
     token.expires.is_some_and(|expires| now >= expires)
 }
 
+/// Whether `text` has the form of a [generated](generate) token.
+pub(crate) fn looks_like_token(text: &str) -> bool {
+    /// The length of 32 bytes in base64.
+    const SECRET_LENGTH: usize = 43;
+    text.strip_prefix(PREFIX).is_some_and(|secret| secret.len() == SECRET_LENGTH)
+}
+
 #[cfg(test)]
 mod tests {
 

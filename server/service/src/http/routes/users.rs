@@ -160,6 +160,14 @@ pub(crate) async fn remove_token(
     Path((user, name)): Path<(String, String)>,
     _: NoBody,
 ) -> Changed {
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let is_name =
+        HostState::of(&config).users.get(&user).is_some_and(|it| it.tokens.contains_key(&name));
+    // The request would be logged with the secret in it.
+    if auth::looks_like_token(&name) && !is_name {
+        let message = "this is a token, not its name; `quorate user list` shows the names";
+        return Err(ApiError::new(StatusCode::NOT_FOUND, message).into());
+    }
     commit(&app, &principal, user, UserChange::DropToken { name }).await
 }
 
