@@ -430,6 +430,32 @@ paths:
         "201": { $ref: "#/components/responses/Restored" }
         "431": { description: "The settings exceed the 16 KiB of a request's head. Use `request_bytes`." }
         default: { $ref: "#/components/responses/Error" }
+  /db/{db}/clone:
+    post:
+      operationId: cloneDatabase
+      summary: Create a database from another one
+      description: >-
+        Needs the role on both. The database accepts no request until it has its content. If the clone fails, it is dropped.
+      x-role: admin
+      x-scope: own
+      parameters:
+        - { name: db, in: path, required: true, schema: { $ref: "#/components/schemas/Name" }, example: cloned }
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [from]
+              properties:
+                from: { $ref: "#/components/schemas/Name" }
+                settings: { $ref: "#/components/schemas/Settings" }
+                allow_stale: { type: boolean, description: "Take the node's copies, even if they may lack acknowledged writes." }
+            example: { from: demo }
+      responses:
+        "201": { $ref: "#/components/responses/Restored" }
+        default: { $ref: "#/components/responses/Error" }
   /db/{db}/owner:
     put:
       operationId: setOwner

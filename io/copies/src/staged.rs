@@ -16,7 +16,9 @@ use super::{
     rename, sync,
 };
 use quorate_sqlite::task::Task;
-use quorate_sqlite::{AdoptError, adopt, check_adopted, fault_path, io_fault, write_position};
+use quorate_sqlite::{
+    AdoptError, adopt, adopt_clone, check_adopted, fault_path, io_fault, write_position,
+};
 
 /// The prefix of an uploaded file's directory. Removed on startup.
 pub(super) const UPLOAD: &str = "upload-";
@@ -40,6 +42,7 @@ pub struct UploadFile {
     file: Option<File>,
     bytes: u64,
     foreign_keys: bool,
+    is_clone: bool,
 }
 
 impl UploadFile {
@@ -60,6 +63,7 @@ impl UploadFile {
             file: Some(file),
             bytes: 0,
             foreign_keys: true,
+            is_clone: false,
         })
     }
 
@@ -68,6 +72,13 @@ impl UploadFile {
     #[must_use]
     pub fn with_foreign_keys(mut self, on: bool) -> Self {
         self.foreign_keys = on;
+        self
+    }
+
+    /// Declares that the content is the snapshot of a copy in this cluster, and comes from no client.
+    #[must_use]
+    pub fn for_clone(mut self) -> Self {
+        self.is_clone = true;
         self
     }
 
@@ -124,10 +135,17 @@ impl UploadFile {
     /// # Errors
     /// [`AdoptError`].
     pub fn check(&mut self) -> Result<(), AdoptError> {
-        let file = self.file().map_err(AdoptError::Failed)?;
-        let synced = file.sync_all();
-        synced.map_err(|error| AdoptError::Failed(io_fault(&self.path, &error)))?;
-        adopt(&self.path, self.foreign_keys)?;
+        let fault = |error| AdoptError::Failed(io_fault(&self.path, &error));
+        // Only a sync reports a write that the disk has lost, which the check may then have missed.
+        let file = self.file().map_err(AdoptError::Failed)?.try_clone().map_err(fault)?;
+        let sync = Task::start("upload-sync", move || file.sync_all()).map_err(fault)?;
+        let adopted = if self.is_clone {
+            adopt_clone(&self.path)
+        } else {
+            adopt(&self.path, self.foreign_keys)
+        };
+        sync.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(fault)?;
+        adopted?;
         // The file may have been replaced, and the old one occupies space while it is open.
         self.file = Some(File::open(&self.path).map_err(|error| io_fault(&self.path, &error))?);
         Ok(())

@@ -93,7 +93,7 @@ fn shard_file_name(file: &Path, shard: &str) -> PathBuf {
 
 /// Downloads one shard to a temporary file, which is renamed to `file` once it is complete and
 /// fsynced.
-pub(super) fn fetch(
+fn fetch(
     client: &Client,
     database: &str,
     shard: &str,

@@ -1,15 +1,15 @@
-//! `quorate db create --from-db`: copies a live database, through temporary files.
+//! `quorate db create --from-db`: has a node copy a live database.
 
-use quorate_service::api::databases::{CreateRequest, DatabaseView};
+use quorate_service::api::databases::CloneRequest;
 use quorate_service::api::settings::SettingsJson;
 
-use super::backup::fetch;
-use super::backups::working_dir;
-use super::database_file::DatabaseSource;
-use super::{db, new_database};
-use crate::api_client::Client;
+use super::{new_database, print_warnings};
+use crate::api_client::{Client, segment};
 use crate::args::parse_database_name;
 use crate::exit::Failure;
+
+/// The node has its own limit for each step, so this only ends the wait for one that hangs.
+const TIMEOUT_SECONDS: u64 = 86_400;
 
 /// Creates `name` with the shards of `source`, and with its settings apart from `settings`.
 /// Returns a description of the content.
@@ -23,23 +23,13 @@ pub(super) fn create(
     let (source, None) = parse_database_name(source)? else {
         return Err(Failure::usage("--from-db takes a whole database, not a shard"));
     };
-    let view: DatabaseView = client.get(&format!("/db/{source}"))?;
-    let request = CreateRequest { settings, like: Some(source.to_owned()), dry_run: false };
-    db::check_creation(client, name, request.clone())?;
-    let (dir, mut files, mut bytes) = (working_dir(None)?, new_database::Files::new(), 0);
-    for shard in view.shards.keys() {
-        let file = dir.path().join(format!("{shard}.sqlite"));
-        let download = fetch(client, source, shard, &file, allow_stale)?;
-        if download.may_lack_writes {
-            eprintln!("warning: {name}/{shard} may lack the newest writes of {source}/{shard}");
-        }
-        bytes += download.bytes;
-        quorate_sqlite::purge_deleted_rows(&file).map_err(|error| {
-            Failure::Storage(format!("cannot clone {source}/{shard}: {error}; nothing was changed"))
-        })?;
-        files.insert(shard.clone(), DatabaseSource::open(&file)?.into_database()?);
-    }
-    drop(dir);
-    new_database::create(client, name, request, files)?;
-    Ok(format!("from database {source} ({bytes} bytes)"))
+    let request = CloneRequest { from: source.to_owned(), settings, allow_stale };
+    let sent = client.post_with_timeout(
+        &format!("/db/{}/clone", segment(name)),
+        &request,
+        TIMEOUT_SECONDS,
+    );
+    let response = new_database::conclude(name, sent)?;
+    print_warnings(&response.warnings);
+    Ok(format!("from database {source} ({} bytes)", response.bytes))
 }

@@ -50,7 +50,15 @@ fn send(
     let path = format!("/db/{}/import?request_bytes={request_bytes}", segment(name));
     let append = |body: Box<dyn Read>, it: DatabaseFile| Box::new(body.chain(it.file)) as _;
     let body = files.into_values().fold(Box::new(Cursor::new(request)) as _, append);
-    let response = post(&path, body, request_bytes + bytes).map_err(|failure| match failure {
+    conclude(name, post(&path, body, request_bytes + bytes))
+}
+
+/// Explains the outcome of a request that creates `name` with content.
+pub(super) fn conclude(
+    name: &str,
+    sent: Result<RestoreResponse, Failure>,
+) -> Result<RestoreResponse, Failure> {
+    let response = sent.map_err(|failure| match failure {
         Failure::OutcomeUnknown(message) => Failure::OutcomeUnknown(format!(
             "{message}. Database {name} is either complete or dropped again; see `quorate db list`"
         )),

@@ -16,10 +16,12 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use thiserror::Error;
 
-use super::convert::convert;
+use super::convert::{Check, convert};
+use super::integrity;
 use super::open::{
     self, FORMAT, META, Meta, RECORDS, io_fault, is_internal_table, write_meta, write_records,
 };
+use super::purge::purge_deleted_rows;
 use crate::checksum::wal_mark::WalMark;
 use crate::checksum::{self, MAGIC};
 use crate::errors::{code_and_message, fault};
@@ -73,12 +75,37 @@ impl From<Fault> for AdoptError {
 /// # Errors
 /// [`AdoptError`]. The file may have been modified.
 pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
+    let conn = open_upload(path)?;
+    check_collations(&conn)?;
+    check_integrity(&conn)?;
+    check_schema(&conn)?;
+    let backed_up = open::read_meta(&conn).ok().map(|meta| meta.at.index);
+    reset_internal_tables(&conn, foreign_keys)?;
+    outline::record_origin(&conn, backed_up).map_err(table_fault)?;
+    rebuild(conn, path, |_| Ok(()))
+}
+
+/// Like [`adopt`], for a snapshot of a copy that is to become a clone. It also loses the
+/// [remnants](super::purge) of its deleted rows. The engine has accepted its content, so only its
+/// structure is checked, as that of any donor's copy is.
+///
+/// # Errors
+/// As for [`adopt`].
+pub fn adopt_clone(path: &Path) -> Result<(), AdoptError> {
+    let conn = open_upload(path)?;
+    purge_deleted_rows(path)?;
+    reset_internal_tables(&conn, true)?;
+    rebuild(conn, path, integrity::check_integrity)
+}
+
+fn open_upload(path: &Path) -> Result<Connection, AdoptError> {
     check_header(path)?;
     // If this fails, opening the engine fails too and reports the reason.
     let _ = memory::install();
     // Any checksums in the file may be stale, so they are ignored.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let conn = configure_standalone(Connection::open_with_flags(path, flags)?)?;
+    let conn = configure_standalone(Connection::open_with_flags(path, flags)?, "OFF")?;
+    integrity::enlarge_cache(&conn)?;
     let encoding: String = conn.query_row("PRAGMA encoding", [], |row| row.get(0))?;
     if encoding != "UTF-8" {
         return Err(AdoptError::Unsupported(format!(
@@ -89,22 +116,23 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     // The feed of another history must not be continued.
     conn.execute_batch(&format!("DROP TABLE IF EXISTS {FEED}"))
         .map_err(|error| invalid_internal_table(FEED, &error))?;
-    check_collations(&conn)?;
-    check_integrity(&conn)?;
-    check_schema(&conn)?;
-    let backed_up = open::read_meta(&conn).ok().map(|meta| meta.at.index);
-    let foreign_keys = drop_internal_tables(&conn)?.unwrap_or(foreign_keys);
+    Ok(conn)
+}
+
+/// Gives the file the internal tables of a new copy. It keeps its own `foreign_keys` if it has that.
+fn reset_internal_tables(conn: &Connection, foreign_keys: bool) -> Result<(), AdoptError> {
+    let foreign_keys = drop_internal_tables(conn)?.unwrap_or(foreign_keys);
     conn.execute_batch(&open::create_tables_sql())
         .map_err(|error| invalid_internal_table(RECORDS, &error))?;
-    conn.execute_batch("BEGIN")?;
     // Left by SQLite before 3.8.1. ANALYZE would empty it on the owner only.
     conn.execute_batch("DROP TABLE IF EXISTS sqlite_stat3")?;
-    write_meta(&conn, &Meta { at: Position::default(), foreign_keys })?;
-    outline::record_origin(&conn, backed_up).map_err(table_fault)?;
-    conn.execute_batch("COMMIT")?;
+    Ok(write_meta(conn, &Meta { at: Position::default(), foreign_keys })?)
+}
+
+fn rebuild(conn: Connection, path: &Path, check: Check) -> Result<(), AdoptError> {
     conn.close().map_err(|(_, error)| error)?;
     WalMark::remove(&open::with_suffix(path, "-wal"));
-    convert(path)?;
+    convert(path, check)?;
     Ok(sync(path)?)
 }
 
@@ -139,11 +167,11 @@ pub fn write_position(path: &Path, at: Position, records: &[MetadataRecord]) -> 
 /// Opens a copy that no engine uses.
 fn open_standalone(path: &Path) -> Result<Connection, Fault> {
     let conn = open::connect_with_checksums(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-    configure_standalone(conn).map_err(fault)
+    configure_standalone(conn, "FULL").map_err(fault)
 }
 
 /// Selects a rollback journal, so that no other files remain after closing.
-fn configure_standalone(conn: Connection) -> rusqlite::Result<Connection> {
+fn configure_standalone(conn: Connection, synchronous: &str) -> rusqlite::Result<Connection> {
     extensions::install(&conn)?;
     conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, open::COLUMNS_MAX)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
@@ -151,8 +179,10 @@ fn configure_standalone(conn: Connection) -> rusqlite::Result<Connection> {
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
     conn.execute_batch("PRAGMA cell_size_check = ON")?;
+    conn.execute_batch(&format!(
+        "PRAGMA synchronous = {synchronous}; PRAGMA ignore_check_constraints = ON"
+    ))?;
     conn.query_row("PRAGMA journal_mode = DELETE", [], |_| Ok(()))?;
-    conn.execute_batch("PRAGMA synchronous = FULL; PRAGMA ignore_check_constraints = ON")?;
     Ok(conn)
 }
 
@@ -306,7 +336,7 @@ fn check_schema(conn: &Connection) -> Result<(), AdoptError> {
             check_module(&name, &sql)?;
             continue;
         }
-        TableInfo::load_for_capture(conn, &name).map_err(|error| match error {
+        TableInfo::load_checked(conn, &name).map_err(|error| match error {
             TableError::Unsupported(reason) => AdoptError::Unsupported(reason),
             TableError::Sql(error) => error.into(),
         })?;

@@ -4,19 +4,24 @@ use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use quorate_engine::Fault;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rusqlite::functions::{Context, FunctionFlags};
 
 use super::adopt::AdoptError;
 use super::open::{io_fault, with_suffix};
-use crate::auto_vacuum::AutoVacuum;
 use crate::checksum::{self, RESERVED_BYTES};
 use crate::disk_space::check as check_disk_space;
+use crate::errors::fault;
 use crate::execute::{extensions, schema_text};
 use crate::ffi::collation;
 use crate::replicate::hash::content_hash;
+use crate::task::Task;
 use crate::vacuum::{used_bytes, vacuum_into};
+
+/// A check of the original file, which runs beside the rebuild.
+pub(super) type Check = fn(&Connection) -> Result<(), Fault>;
 
 /// Rebuilds and seals the file at `path`, which has Quorate's internal tables and is not open. The
 /// result is not synced.
@@ -24,22 +29,27 @@ use crate::vacuum::{used_bytes, vacuum_into};
 /// The rebuild makes room for checksums. A file that has that room needs it too: its free pages and
 /// the unused parts of the others hold deleted rows, and the change feed and sessions of its source.
 /// Test: `adopted_file_holds_nothing_that_was_deleted`.
-pub(super) fn convert(path: &Path) -> Result<(), AdoptError> {
+pub(super) fn convert(path: &Path, check: Check) -> Result<(), AdoptError> {
     let rebuilt = with_suffix(path, "-rebuilt");
-    let result = rebuild(path, &rebuilt).and_then(|()| {
+    let result = rebuild(path, &rebuilt, check).and_then(|()| {
         Ok(std::fs::rename(&rebuilt, path).map_err(|error| io_fault(path, &error))?)
     });
     result.inspect_err(|_| _ = std::fs::remove_file(&rebuilt))?;
     Ok(checksum::checksum_file(path)?)
 }
 
-fn rebuild(path: &Path, target: &Path) -> Result<(), AdoptError> {
-    let source = connect(path)?;
+fn rebuild(path: &Path, target: &Path, check: Check) -> Result<(), AdoptError> {
+    let (source, reader) = (connect(path)?, connect(path)?);
     check_disk_space(path.parent().unwrap_or(path), used_bytes(&source)?)?;
-    add_placeholders(&source)?;
+    [&source, &reader].into_iter().try_for_each(add_placeholders)?;
     source.execute_batch("PRAGMA synchronous = OFF")?;
-    vacuum_into(&source, uri(target).as_bytes(), AutoVacuum::of(&source)?)?;
-    if content_hash(&connect(target)?)? != content_hash(&source)? {
+    let original =
+        Task::start("upload-check", move || check(&reader).and_then(|()| content_hash(&reader)));
+    let original = original.map_err(|error| io_fault(path, &error))?;
+    let rebuilt = vacuum_into(&source, uri(target).as_bytes(), None).and_then(|()| connect(target));
+    let rebuilt = rebuilt.map_err(fault).and_then(|conn| content_hash(&conn));
+    let original = original.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    if original? != rebuilt? {
         return Err(AdoptError::Unsupported(
             "its content changes when it is rebuilt; export it with `.dump` and import that".into(),
         ));

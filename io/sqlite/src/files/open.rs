@@ -283,7 +283,7 @@ impl Drop for CacheShare {
 }
 
 /// The current cache size in KiB for one writing connection.
-fn share() -> u64 {
+pub(super) fn share() -> u64 {
     let total =
         (crate::tenant::sql_memory_limit() / 1024 / CACHE_MEMORY_DIVISOR).min(CACHES_KIB_MAX);
     // Each open copy has two writing connections.
@@ -292,7 +292,7 @@ fn share() -> u64 {
 }
 
 /// The pragma that sets a connection's cache size.
-fn cache_size_sql(kib: u64) -> String {
+pub(super) fn cache_size_sql(kib: u64) -> String {
     format!("PRAGMA cache_size = -{kib}")
 }
 

@@ -11,17 +11,10 @@ use rusqlite::Connection;
 use super::adopt::AdoptError;
 use super::convert::connect;
 use crate::execute::schema_text;
-use crate::ffi::memory;
 use crate::replicate::tables::quoted;
 
-/// Purges the downloaded file at `path`. The remnants move to its free pages, which
-/// [`adopt`](super::adopt::adopt) leaves behind.
-///
-/// # Errors
-/// The file cannot be read or written.
-pub fn purge_deleted_rows(path: &Path) -> Result<(), AdoptError> {
-    // Only engines need the allocator, but it cannot be installed once SQLite is in use.
-    let _ = memory::install();
+/// Purges the snapshot at `path`. The remnants move to its free pages, which a rebuild leaves behind.
+pub(super) fn purge_deleted_rows(path: &Path) -> Result<(), AdoptError> {
     let conn = connect(path)?;
     conn.query_row("PRAGMA journal_mode = OFF", [], |_| Ok(()))?;
     conn.execute_batch("PRAGMA synchronous = OFF; BEGIN")?;

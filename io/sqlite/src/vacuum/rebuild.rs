@@ -118,7 +118,7 @@ fn write_scratch(
     // The content is written twice: to the scratch file and to the WAL.
     check_disk_space(&limits.dir, 2 * used_bytes(&copy).map_err(fault)?)?;
     let scratch = scratch_path(path);
-    vacuum_into(&copy, scratch.as_os_str().as_bytes(), mode).map_err(fault)?;
+    vacuum_into(&copy, scratch.as_os_str().as_bytes(), Some(mode)).map_err(fault)?;
     let scratch = limits.connect(&scratch, ConnectionRole::Reader)?;
     if content_hash(&scratch)? != content_hash(&copy)? {
         return Err(Fault::Io("the rebuilt file differs from the original".into()));
@@ -133,15 +133,16 @@ pub(crate) fn used_bytes(conn: &Connection) -> rusqlite::Result<u64> {
     conn.query_row(used, [], |row| row.get(0)).map(i64::unsigned_abs)
 }
 
-/// Writes the content of `conn` to a new file with the path or URI `scratch`.
+/// Writes the content of `conn` to a new file with the path or URI `scratch`. Without a `mode`, it keeps
+/// that of `conn`, whose file is then only read.
 pub(crate) fn vacuum_into(
     conn: &Connection,
     scratch: &[u8],
-    mode: AutoVacuum,
+    mode: Option<AutoVacuum>,
 ) -> rusqlite::Result<()> {
     let scratch = ValueRef::Text(scratch);
     conn.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
-    conn.execute_batch(&format!("PRAGMA auto_vacuum = {mode}"))?;
+    mode.map(|mode| conn.execute_batch(&format!("PRAGMA auto_vacuum = {mode}"))).transpose()?;
     conn.execute("VACUUM INTO ?1", [&scratch])?;
     conn.execute("ATTACH ?1 AS scratch", [&scratch])?;
     conn.query_row("PRAGMA scratch.journal_mode = OFF", [], |_| Ok(()))?;

@@ -31,6 +31,20 @@ pub struct ImportRequest {
     pub files: BTreeMap<String, u64>,
 }
 
+/// The body of `POST /db/{db}/clone`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CloneRequest {
+    /// The database to copy.
+    pub from: String,
+    /// The settings that are to differ from its own.
+    #[serde(default)]
+    pub settings: SettingsJson,
+    /// Take this node's copies, whatever they lack.
+    #[serde(default)]
+    pub allow_stale: bool,
+}
+
 /// The body of `PATCH /db/{db}`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

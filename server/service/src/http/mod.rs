@@ -276,6 +276,7 @@ fn router(app: App) -> Router {
                 .delete(routes::databases::remove),
         )
         .route("/db/{db}/import", post(routes::import::import))
+        .route("/db/{db}/clone", post(routes::import::clone))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .route("/admin/activity", get(routes::activity::list))
         .route("/admin/usage", get(routes::usage::of_all))

@@ -41,10 +41,10 @@ pub(crate) struct BackupParams {
 }
 
 /// A snapshot that is ready to be sent.
-struct File {
+pub(super) struct File {
     index: Index,
-    bytes: u64,
-    body: Body,
+    pub(super) bytes: u64,
+    pub(super) body: Body,
 }
 
 pub(crate) async fn download(
@@ -53,30 +53,9 @@ pub(crate) async fn download(
     Path(database): Path<String>,
     Query(BackupParams { shard, allow_stale }): Query<BackupParams>,
 ) -> Result<Response, Response> {
-    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
-    let name = shard.unwrap_or_else(|| MAIN.to_owned());
-    let Some(shard) = config.shard(&database, &name) else {
-        let error = SnapshotError::UnknownShard { database, shard: name };
-        return Err(ApiError::new(StatusCode::NOT_FOUND, error).of_kind("unknown-shard").into());
-    };
-    let found = match allow_stale {
-        true => any_file(&app, shard).await,
-        false => current_file(&app, shard).await.map(|file| (file, false)).map_err(|problem| {
-            format!(
-                "no copy is known to have every acknowledged write: {problem}. See `quorate \
-                 status` and try again, or accept a copy that may lack writes with --allow-stale \
-                 (`allow_stale=true` in the HTTP API)"
-            )
-        }),
-    };
-    let (File { index, bytes, body }, may_lack_writes) = found.map_err(unavailable)?;
-    if may_lack_writes && !shard.has_stale_reads() && app.may_have_missed_revocation(&principal) {
-        return Err(access_unconfirmed());
-    }
-    // Positions in different logs cannot be compared.
-    if app.handle.configuration().is_none_or(|now| now.shard_of(shard.shard.log).is_none()) {
-        return Err(unavailable("the shard has just been dropped or recovered; try again"));
-    }
+    let shard = shard.as_deref().unwrap_or(MAIN);
+    let (File { index, bytes, body }, may_lack_writes) =
+        find(&app, &principal, (&database, shard), allow_stale).await?;
     let headers = [
         (header::CONTENT_TYPE, "application/vnd.sqlite3".to_owned()),
         (header::CONTENT_LENGTH, bytes.to_string()),
@@ -84,6 +63,40 @@ pub(crate) async fn download(
         (HeaderName::from_static("x-quorate-may-lack-writes"), may_lack_writes.to_string()),
     ];
     Ok((headers, body).into_response())
+}
+
+/// Opens a snapshot of a shard. Also returns whether it may lack acknowledged writes.
+pub(super) async fn find(
+    app: &App,
+    principal: &Principal,
+    (database, name): (&str, &str),
+    allow_stale: bool,
+) -> Result<(File, bool), Response> {
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let Some(shard) = config.shard(database, name) else {
+        let error =
+            SnapshotError::UnknownShard { database: database.to_owned(), shard: name.to_owned() };
+        return Err(ApiError::new(StatusCode::NOT_FOUND, error).of_kind("unknown-shard").into());
+    };
+    let found = match allow_stale {
+        true => any_file(app, shard).await,
+        false => current_file(app, shard).await.map(|file| (file, false)).map_err(|problem| {
+            format!(
+                "no copy is known to have every acknowledged write: {problem}. See `quorate \
+                 status` and try again, or accept a copy that may lack writes with --allow-stale \
+                 (`allow_stale=true` in the HTTP API)"
+            )
+        }),
+    };
+    let (file, may_lack_writes) = found.map_err(unavailable)?;
+    if may_lack_writes && !shard.has_stale_reads() && app.may_have_missed_revocation(principal) {
+        return Err(access_unconfirmed());
+    }
+    // Positions in different logs cannot be compared.
+    if app.handle.configuration().is_none_or(|now| now.shard_of(shard.shard.log).is_none()) {
+        return Err(unavailable("the shard has just been dropped or recovered; try again"));
+    }
+    Ok((file, may_lack_writes))
 }
 
 /// A copy with every acknowledged write.

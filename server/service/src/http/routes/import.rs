@@ -1,4 +1,5 @@
-//! `POST /db/{db}/import`: creates a database from uploaded SQLite files.
+//! `POST /db/{db}/import`: creates a database from uploaded SQLite files. `POST /db/{db}/clone` does so
+//! from snapshots of another database.
 //!
 //! The database is [loading](quorate_node::configuration::Loads) until all files are in effect. They
 //! come in one request, so that the node notices a client that has died.
@@ -15,11 +16,12 @@ use serde::Deserialize;
 
 use super::copies::snapshot_result;
 use super::upload::{Upload, quota_of};
-use super::{barrier, databases, preview, restore};
-use crate::api::databases::{CreateRequest, ImportRequest};
+use super::{backup, barrier, databases, preview, restore};
+use crate::api::databases::{CloneRequest, CreateRequest, ImportRequest};
 use crate::api::maintenance::RestoreResponse;
 use crate::auth::Principal;
 use crate::http::{App, DATABASE_BODY_BYTES_MAX};
+use crate::web::body::{Empty, JsonBody};
 use crate::web::{ApiError, unavailable};
 
 #[derive(Clone, Debug, Deserialize)]
@@ -34,6 +36,27 @@ pub(crate) struct ImportParams {
 /// Shards with the sizes of their files. A file without a size ends with the body.
 type Files = Vec<(String, Option<u64>)>;
 
+/// The origin of the files.
+enum Source<'a> {
+    Upload(Files, &'a mut Upload),
+    Database(&'a CloneRequest),
+}
+
+pub(crate) async fn clone(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    Path(name): Path<String>,
+    _: Query<Empty>,
+    JsonBody(clone): JsonBody<CloneRequest>,
+) -> Result<(StatusCode, Json<RestoreResponse>), Response> {
+    let task = tokio::spawn(async move {
+        let (settings, like) = (clone.settings.clone(), Some(clone.from.clone()));
+        let request = CreateRequest { settings, like, dry_run: false };
+        create(&app, &principal, (&name, &request), Source::Database(&clone)).await
+    });
+    Ok((StatusCode::CREATED, Json(task.await.map_err(unavailable)??)))
+}
+
 pub(crate) async fn import(
     State(app): State<App>,
     Extension(principal): Extension<Principal>,
@@ -45,7 +68,8 @@ pub(crate) async fn import(
     let task = tokio::spawn(async move {
         let mut upload = Upload::new(body);
         let (request, files) = read_request(params, &mut upload).await?;
-        let imported = create(&app, &principal, (&name, &request), files, &mut upload).await;
+        let imported =
+            create(&app, &principal, (&name, &request), Source::Upload(files, &mut upload)).await;
         if upload.has_begun() {
             upload.drain().await;
         }
@@ -80,14 +104,13 @@ async fn create(
     app: &App,
     principal: &Principal,
     (name, request): (&str, &CreateRequest),
-    files: Files,
-    upload: &mut Upload,
+    source: Source<'_>,
 ) -> Result<RestoreResponse, Response> {
     let (config, id, rules) = databases::prepare_creation(app, principal, name, request)?;
     let creation =
         ConfigCommand::CreateDatabase { name: name.to_owned(), id, rules: rules.clone() };
     let warnings = preview::warnings(&config, &creation);
-    let loaded = load(app, (name, id, rules), files, upload).await;
+    let loaded = load(app, principal, (name, id, rules), source).await;
     // An error means that the node has stopped, which ends the load too.
     let _ = app.handle.command(Command::EndLoad { id }).await;
     // The node would drop the database by itself, but the client may try again at once.
@@ -95,27 +118,53 @@ async fn create(
         let _ =
             barrier::submit(app, ConfigCommand::AbandonLoad { name: name.to_owned(), id }).await;
     }
-    Ok(RestoreResponse { warnings, ..loaded? })
+    let mut response = loaded?;
+    response.warnings.extend(warnings);
+    Ok(response)
 }
 
 /// The response describes the main shard, and has the size of all files.
 async fn load(
     app: &App,
+    principal: &Principal,
     (name, id, rules): (&str, DatabaseId, Box<DatabaseRules>),
-    files: Files,
-    upload: &mut Upload,
+    source: Source<'_>,
 ) -> Result<RestoreResponse, Response> {
     let scope = BarrierScope::Database(name.to_owned());
     barrier::commit(app, Command::BeginLoad { name: name.to_owned(), id, rules }, scope).await?;
-    // The client must not have to wait between two files.
-    let mut received = Vec::new();
-    for (shard, bytes) in files {
-        let file = snapshot_result(app.handle.upload(name, &shard).await)?;
+    let new_file = async |shard: &str| {
+        let file = snapshot_result(app.handle.upload(name, shard).await)?;
         // The file belongs to a log, so this rules out a restore into a successor of the database.
-        check_exists(app, name, id)?;
-        received.push((shard, upload.receive(file, bytes, quota_of(app, name)).await?));
+        check_exists(app, name, id).map(|()| file)
+    };
+    // The client must not have to wait between two files.
+    let (mut received, mut warnings) = (Vec::new(), Vec::new());
+    match source {
+        Source::Upload(files, upload) => {
+            for (shard, bytes) in files {
+                let file =
+                    upload.receive(new_file(&shard).await?, bytes, quota_of(app, name)).await?;
+                received.push((shard, file));
+            }
+            upload.check_end().await?;
+        }
+        Source::Database(CloneRequest { from, allow_stale, .. }) => {
+            for shard in shards_of(app, from)? {
+                let file = new_file(&shard).await?.for_clone();
+                let (snapshot, may_lack_writes) =
+                    backup::find(app, principal, (from, &shard), *allow_stale).await?;
+                if may_lack_writes {
+                    warnings.push(format!(
+                        "{name}/{shard} may lack the newest writes of {from}/{shard}"
+                    ));
+                }
+                let file = Upload::new(snapshot.body)
+                    .receive(file, Some(snapshot.bytes), quota_of(app, name))
+                    .await?;
+                received.push((shard, file));
+            }
+        }
     }
-    upload.check_end().await?;
     let (mut lsn, mut bytes) = (0, 0);
     for (shard, file) in received {
         check_exists(app, name, id)?;
@@ -128,8 +177,20 @@ async fn load(
     }
     let finish = Command::Change(ConfigCommand::FinishLoad { name: name.to_owned(), id });
     let pending = barrier::commit(app, finish, BarrierScope::Configuration).await?.pending;
-    let (shard, warnings) = (MAIN.to_owned(), Vec::new());
-    Ok(RestoreResponse { shard, lsn, bytes, recovered_from: None, pending, warnings })
+    Ok(RestoreResponse {
+        shard: MAIN.to_owned(),
+        lsn,
+        bytes,
+        recovered_from: None,
+        pending,
+        warnings,
+    })
+}
+
+fn shards_of(app: &App, name: &str) -> Result<Vec<String>, Response> {
+    let config = app.handle.configuration().ok_or_else(databases::not_in_cluster)?;
+    let database = config.databases.get(name).ok_or_else(|| databases::not_found(name))?;
+    Ok(database.shards.keys().cloned().collect())
 }
 
 fn check_exists(app: &App, name: &str, id: DatabaseId) -> Result<(), ApiError> {
