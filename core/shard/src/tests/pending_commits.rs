@@ -333,3 +333,26 @@ fn conflict_over_a_rowid_waits_for_the_commit_that_has_taken_it() {
     owner.world.settle();
     assert!(owner.world.error(step).conflict().is_some());
 }
+
+#[test]
+fn step_waits_for_an_acknowledged_write_even_if_an_earlier_one_has_timed_out_on_it() {
+    let Owner { mut world, node, .. } = Owner::new();
+    let write = world.write(node, insert(1));
+    world.step_engine(node);
+    world.settle_but(&[node]);
+    world.assert_done(write);
+    let begin =
+        world.send(node, Work::default(), Op::Begin(TransactionKey(1), TransactionMode::Deferred));
+    world.settle_but(&[node]);
+    let step = Op::Step(world.began(begin), 0);
+    let first = world.send_within(node, select(), step.clone(), Duration::from_millis(50));
+    world.run_but(200, &[node]);
+    assert_eq!(world.error(first), RequestError::TimedOut);
+
+    let second = world.send(node, select(), step);
+    // A real engine would run it beside the slow commit.
+    let is_step = |call: &EngineCall| matches!(call.kind, EngineCallKind::PrivateStep(..));
+    assert!(!world.hosts[&node].calls.iter().any(is_step));
+    world.settle();
+    assert_eq!(world.replies[&second].rows()[0].rows.len(), 1);
+}

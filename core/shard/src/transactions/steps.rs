@@ -214,6 +214,14 @@ impl Transactions {
         id: TransactionId,
         running: Running,
     ) {
+        // Its first step may have failed while it waited for a write, which this one must wait for too.
+        if self
+            .private(id)
+            .and_then(|it| it.workspace)
+            .is_some_and(|key| !self.workspaces.contains(&key))
+        {
+            self.close_workspace(id);
+        }
         let (holds_lock, request) = (self.holds_lock(id), &running.request);
         let Some(open) = self.open.get_mut(&id) else { unreachable!("{id} is open") };
         let (is_replayable, may_insert) = (open.connection.is_some(), open.may_insert);
