@@ -140,7 +140,9 @@ impl Profile {
             plan = if plan.databases.is_none() { plan.with_database() } else { plan };
             if let (None, Some(databases)) = (&plan.failover, &mut plan.databases) {
                 let mut rng = SimRng::new(seed ^ 0xc11e, RngStream::Failover);
-                plan.failover = Some(FailoverPlan::draw(&mut rng, databases, &plan.hosts));
+                let failover = FailoverPlan::draw(&mut rng, databases, &plan.hosts);
+                databases.fit_session_table(&failover.apps);
+                plan.failover = Some(failover);
             }
         }
         if is(&[Self::Transaction]) {

@@ -49,15 +49,22 @@ impl DatabasePlan {
     /// Shrinks the session table to one session per client of the busiest shard, and makes direct
     /// clients abandon sessions, so that those of slower clients are evicted.
     pub(super) fn shrink_session_table(&mut self, rng: &mut SimRng, apps: &[AppPlan]) {
-        let mut clients = BTreeMap::<_, usize>::new();
-        for client in &mut self.clients {
-            if let Some(sessions) = &mut client.sessions {
-                sessions.abandon_ppm = rng.pick(&[50_000, 500_000]);
-                *clients.entry((client.database, client.shard)).or_default() += 1;
-            }
+        for sessions in self.clients.iter_mut().filter_map(|client| client.sessions.as_mut()) {
+            sessions.abandon_ppm = rng.pick(&[50_000, 500_000]);
         }
-        apps.iter().for_each(|app| *clients.entry((app.database, app.shard)).or_default() += 1);
-        self.limits.sessions_max = clients.into_values().max().unwrap_or(1);
+        self.limits.sessions_max = 1;
+        self.fit_session_table(apps);
+    }
+
+    /// Makes room for one session per client. With less, they would evict each other for ever.
+    pub(super) fn fit_session_table(&mut self, apps: &[AppPlan]) {
+        let direct = self.clients.iter().filter(|client| client.sessions.is_some());
+        let shards = direct
+            .map(|it| (it.database, it.shard))
+            .chain(apps.iter().map(|it| (it.database, it.shard)));
+        let mut clients = BTreeMap::<_, usize>::new();
+        shards.for_each(|shard| *clients.entry(shard).or_default() += 1);
+        self.limits.sessions_max = clients.into_values().fold(self.limits.sessions_max, usize::max);
     }
 }
 
@@ -71,5 +78,18 @@ fn draw(rng: &mut SimRng, client: &ClientPlan) -> SessionPlan {
         late_ppm: rng.pick(&[0, 100_000, 500_000]),
         lag_ppm: rng.pick(&[0, 300_000]),
         abandon_ppm: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Profile;
+
+    #[test]
+    fn session_table_has_room_for_the_applications_that_a_profile_adds() {
+        let plan = Profile::Client.plan(9_901_074);
+        let on_shard = plan.apps().iter().filter(|app| app.database == 1).count();
+        let sessions_max = plan.databases.unwrap().limits.sessions_max;
+        assert!((on_shard..2 * on_shard).contains(&sessions_max), "{sessions_max} for {on_shard}");
     }
 }
