@@ -27,8 +27,12 @@ const DEFINITION_PREFIXES: [&str; 6] = [
     "CREATE VIRTUAL TABLE ",
 ];
 
-/// SQLite creates this table together with the first `AUTOINCREMENT` table.
+/// SQLite creates this table together with the first `AUTOINCREMENT` table. It outlasts the last one, and
+/// still hides that of the main database.
 const SEQUENCES: &str = "sqlite_sequence";
+const CREATE_SEQUENCES: &str =
+    "CREATE TABLE temp.[for sqlite_sequence](id INTEGER PRIMARY KEY AUTOINCREMENT);
+                                DROP TABLE temp.[for sqlite_sequence]";
 
 fn stored(value: ValueRef<'_>) -> StoredValue {
     match value {
@@ -64,7 +68,7 @@ pub(crate) fn save(conn: &Connection, statements: &StatementCache) -> Result<Byt
         return Err(refusal(SqlErrorKind::Unsupported, message));
     }
     let image = match read_objects(conn).map_err(sql_error)? {
-        Some(objects) if objects.iter().all(|object| object.name == SEQUENCES) => Some(Vec::new()),
+        Some(objects) if objects.is_empty() => Some(Vec::new()),
         Some(objects) => Some(quorate_codec::encode(&objects)),
         None => None,
     };
@@ -174,6 +178,9 @@ fn restore_object(
     let table = quoted(name);
     let create = || {
         if name == SEQUENCES {
+            if !conn.table_exists(Some("temp"), SEQUENCES)? {
+                conn.execute_batch(CREATE_SEQUENCES)?;
+            }
             conn.execute(&format!("DELETE FROM temp.{table}"), [])?;
         } else {
             conn.execute(&format!("{prefix}temp.{rest}"), [])?;
@@ -189,10 +196,8 @@ fn restore_object(
         })
     };
     match create() {
-        // A trigger's table, or the last AUTOINCREMENT table, has been dropped since.
-        Err(error) if (name == SEQUENCES || prefix.contains("TRIGGER")) && is_invalid(&error) => {
-            Ok(())
-        }
+        // A trigger's table has been dropped since.
+        Err(error) if prefix.contains("TRIGGER") && is_invalid(&error) => Ok(()),
         result => result.map_err(|error| statements.map_error(&error)),
     }
 }

@@ -220,9 +220,28 @@ fn temporary_objects_follow_their_client_to_any_copy() {
     let drops = ["\"k y\"", "log", "gaps", "words"].map(|table| format!("DROP TABLE {table}"));
     client.write(&mut copies, &["DROP VIEW v"]);
     client.write(&mut copies, &drops.each_ref().map(String::as_str));
-    assert!(client.0.temp.is_empty());
+    let left = client.read(&mut reader, "SELECT name FROM sqlite_temp_schema");
+    assert_eq!(left, [[text("sqlite_sequence")]]);
     drop(reader);
     copies.finish();
+}
+
+#[test]
+fn temporary_sequences_hide_those_of_the_database_after_their_table_is_dropped() {
+    let table = "TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)";
+    let mut copies = Copies::with(&[&format!("CREATE {table}"), "INSERT INTO t VALUES(5)"]);
+    let mut client = Client::default();
+    for sql in ["CREATE TEMP TABLE other(a)", "DROP TABLE other"] {
+        client.write(&mut copies, &[sql]);
+    }
+    assert!(client.0.temp.is_empty());
+    for sql in [&format!("CREATE TEMP {table}"), "DROP TABLE t", "DELETE FROM sqlite_sequence"] {
+        client.write(&mut copies, &[sql]);
+    }
+    let (mut reader, sequences) =
+        (copies.follower.reader().unwrap(), "SELECT seq FROM sqlite_sequence");
+    assert!(client.read(&mut reader, sequences).is_empty());
+    assert_eq!(Client::default().read(&mut reader, sequences), [[int(5)]]);
 }
 
 #[test]
