@@ -21,6 +21,7 @@ use crate::functions::Evaluation;
 use crate::hooks::Hooks;
 use crate::nesting::{self, Nesting};
 use crate::prepared::Prepared;
+use crate::transaction::Access;
 use crate::transport::BusyPolicy;
 
 /// Every statement takes this many instructions, so a progress handler with no longer a period sees each.
@@ -153,6 +154,10 @@ impl Execution {
             if cx.hooks.traces_statements() && self.evaluation.is_none() {
                 cx.remote.check_no_triggers(cx.prepared)?;
             }
+        }
+        // The hook may have been set after the writes.
+        if cx.remote.transaction.access >= Access::Write && cx.remote.sql.is_commit(sql) {
+            cx.hooks.check_write()?;
         }
         let answers = self.evaluation.as_ref().map(|it| it.answers().clone());
         let authorized = cx.authorization.keys();

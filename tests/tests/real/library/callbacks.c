@@ -114,5 +114,9 @@ int main(int count, char **arguments) {
     /* A hook that a write would bypass makes it fail. */
     sqlite3_update_hook(other, (void *)leave, 0);
     assert(sqlite3_exec(other, "DELETE FROM t", 0, 0, 0) == SQLITE_ERROR);
+    sqlite3_update_hook(other, 0, 0);
+    assert(sqlite3_exec(other, "BEGIN; DELETE FROM t", 0, 0, 0) == SQLITE_OK);
+    sqlite3_commit_hook(other, (void *)leave, 0);
+    assert(sqlite3_exec(other, "COMMIT", 0, 0, 0) == SQLITE_ERROR && !sqlite3_get_autocommit(other));
     return 0;
 }
