@@ -435,7 +435,8 @@ paths:
       operationId: cloneDatabase
       summary: Create a database from another one
       description: >-
-        Needs the role on both. The database accepts no request until it has its content. If the clone fails, it is dropped.
+        Needs the role on both. Each of `settings` replaces the setting of the same name, and `shards` must include those of
+        the source. The database accepts no request until it has its content. If the clone fails, it is dropped.
       x-role: admin
       x-scope: own
       parameters:

@@ -52,5 +52,9 @@ fn clone_has_the_shards_settings_and_rows_of_a_database_that_is_being_written() 
     nodes[0].run(&["db", "config", "copy"]).assert(0, &["\"readQuorum\": 2", "\"maxSize\": 9"]);
     nodes[0].run(&["db", "create", "copy", "--from-db", "demo"]).assert(1, &["already exists"]);
     nodes[0].run(&["db", "create", "other", "--from-db", "missing"]).assert(1, &["missing"]);
+    let without_notes =
+        serde_json::json!({ "from": "demo", "settings": { "shards": { "main": {} } } });
+    let refused = nodes[0].post_ok("/db/other/clone", &without_notes).unwrap_err();
+    assert!(refused.contains("must include the shard notes"), "{refused}");
     assert!(!nodes[0].run_ok(&["db", "list"]).contains("other"));
 }

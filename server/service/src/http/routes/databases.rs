@@ -259,10 +259,11 @@ fn authorize(
     name: &str,
     is_basic: bool,
 ) -> Result<(), AuthRejection> {
-    match is_basic && app.auth.check(principal, Need::Database(name, UserRole::Admin)).is_ok() {
-        true => Ok(()),
-        false => app.auth.authorize(principal, Need::Admin, || "a change of a database".to_owned()),
-    }
+    // A refusal names the least role that would do, unless that reveals whether the database exists.
+    let is_visible = app.auth.check(principal, Need::Database(name, UserRole::Reader)).is_ok();
+    let need =
+        if is_basic && is_visible { Need::Database(name, UserRole::Admin) } else { Need::Admin };
+    app.auth.authorize(principal, need, || "a change of a database".to_owned())
 }
 
 fn audit(app: &App, principal: &Principal, (action, name): (&str, &str), mut detail: Value) {

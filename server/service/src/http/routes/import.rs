@@ -107,6 +107,13 @@ async fn create(
     source: Source<'_>,
 ) -> Result<RestoreResponse, Response> {
     let (config, id, rules) = databases::prepare_creation(app, principal, name, request)?;
+    if let Source::Database(CloneRequest { from, .. }) = &source
+        && let Some(shard) =
+            shards_of(app, from)?.iter().find(|it| *it != MAIN && !rules.shards.contains_key(*it))
+    {
+        let problem = format!("the settings of a clone must include the shard {shard} of {from}");
+        return Err(ApiError::invalid(problem).into());
+    }
     let creation =
         ConfigCommand::CreateDatabase { name: name.to_owned(), id, rules: rules.clone() };
     let warnings = preview::warnings(&config, &creation);
