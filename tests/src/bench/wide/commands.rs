@@ -176,7 +176,8 @@ impl<'a> Stage<'a> {
         });
         let totals = node.local_query(&self.name, TOTALS).expect("query the new copy");
         assert_eq!(totals[0].to_string(), format!("[{}]", self.totals.replace('|', ",")));
-        self.quorate(&["server", "remove", &node.name]);
+        // The new node may have become the owner.
+        owner.run_ok(&["server", "remove", &node.name]);
         node.kill();
         fs::remove_dir_all(&node.data).expect("remove the node");
         self.bench.lab.await_cluster(&self.bench.cluster.nodes);
