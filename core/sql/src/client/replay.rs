@@ -1,7 +1,7 @@
 //! Replays a transaction that lost its server or its owner, so that the application sees no error.
 //!
 //! When a request fails with a [`Failover`], the client sends the transaction's journal in a
-//! [`Resume`] request. If the server begins a new transaction from it, the application cannot tell
+//! [`Resume`](crate::Resume) request. If the server begins a new transaction from it, the application cannot tell
 //! the two apart, and its request is sent again in the new one. Otherwise it gets
 //! [`RequestError::TransactionLost`]. The `Resume` takes the place of the application's request,
 //! under its ticket and deadline, and is routed and retried like any other. It names the transaction's

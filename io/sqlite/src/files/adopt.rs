@@ -86,7 +86,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
 }
 
 /// Like [`adopt`], for a snapshot of a copy that is to become a clone. It also loses the
-/// [remnants](super::purge) of its deleted rows. The engine has accepted its content, so only its
+/// remnants of its deleted rows. The engine has accepted its content, so only its
 /// structure is checked, as that of any donor's copy is.
 ///
 /// # Errors
