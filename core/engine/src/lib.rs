@@ -88,6 +88,8 @@ pub struct SqlLimits {
     /// The size of the used pages beyond which a transaction fails with `Quota` if it enlarges
     /// them, in bytes. One that only deletes may go up to twice this size.
     pub quota_bytes: Option<u64>,
+    /// Whether every server can read a [packed image](quorate_sql::temp::PackedImage).
+    pub packs_images: bool,
     /// Whether [`ExecuteResult::footprint`] is required. Measuring it takes time.
     pub measures_footprint: bool,
     /// The disk space that a transaction may use to enlarge the database, in bytes. The change feed
@@ -134,6 +136,7 @@ impl Default for SqlLimits {
             effect_bytes: 3 * 1024 * 1024,
             spool_bytes: 0,
             quota_bytes: None,
+            packs_images: false,
             measures_footprint: false,
             room_bytes: u64::MAX,
             reuse_room_bytes: u64::MAX,

@@ -69,6 +69,8 @@ pub struct ShardPolicy {
     pub has_leases: bool,
     /// Whether every server can read the [authors](super::Author) of an entry.
     pub has_authors: bool,
+    /// See [`SqlLimits::packs_images`].
+    pub packs_images: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a
     /// caretaker, which may not insert.
     pub static_owner: Option<StaticOwner>,
@@ -481,6 +483,7 @@ impl ShardLimits {
             spool_bytes: cap,
             term,
             secret: policy.secret,
+            packs_images: policy.packs_images,
             ..SqlLimits::default()
         }
     }

@@ -55,8 +55,34 @@ pub enum StoredValue {
     Blob(Vec<u8>),
 }
 
+/// The form of a large image, from cluster version 31 on. A baton carries it with every request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PackedImage<'a> {
+    names: Option<TempNames>,
+    /// The plain image, compressed with Zstandard.
+    #[serde(with = "serde_bytes")]
+    pub compressed: &'a [u8],
+}
+
+impl<'a> PackedImage<'a> {
+    /// The first byte. A plain image begins with the number of its objects, and has at least one.
+    const MARKER: u8 = 0;
+
+    /// The packed form of `plain`.
+    #[must_use]
+    pub fn encode(plain: &[u8], compressed: &'a [u8]) -> Vec<u8> {
+        quorate_codec::append(&Self { names: TempNames::of(plain), compressed }, vec![Self::MARKER])
+    }
+
+    /// Returns `None` if `image` is plain or malformed.
+    #[must_use]
+    pub fn decode(image: &'a [u8]) -> Option<Self> {
+        quorate_codec::decode(image.strip_prefix(&[Self::MARKER])?).ok()
+    }
+}
+
 /// The names of the objects in an image.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct TempNames(Vec<String>);
 
 impl TempNames {
@@ -71,6 +97,9 @@ impl TempNames {
             Real(f64),
             Text(&'a [u8]),
             Blob(&'a [u8]),
+        }
+        if let Some(packed) = PackedImage::decode(image) {
+            return packed.names;
         }
         let objects: Vec<TempObject<Skipped<'_>>> = quorate_codec::decode(image).ok()?;
         objects
@@ -108,7 +137,9 @@ mod tests {
 
     #[test]
     fn image_is_withheld_only_from_statements_that_cannot_see_it() {
-        let names = TempNames::of(&image("My \"t\"", "CREATE TABLE x(a)")).unwrap();
+        let plain = image("My \"t\"", "CREATE TABLE x(a)");
+        let names = TempNames::of(&plain).unwrap();
+        assert_eq!(TempNames::of(&PackedImage::encode(&plain, b"opaque")), Some(names.clone()));
         for sql in
             ["SELECT * FROM t", "UPDATE my SET a = 'temperature'", "WITH a AS (SELECT 1) SELECT 2"]
         {

@@ -64,6 +64,7 @@ impl PolicyInputs<'_> {
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
             awaits_start: shard.awaits_start(),
             has_leases: shard.config.cluster_version >= ClusterVersion::SAFE_DEFAULTS,
+            packs_images: shard.config.cluster_version >= ClusterVersion::SAFE_DEFAULTS,
             has_authors: shard.config.cluster_version >= ClusterVersion::SAFE_DEFAULTS,
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.len(),

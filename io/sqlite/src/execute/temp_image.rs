@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_sql::SqlErrorKind;
-use quorate_sql::temp::{StoredValue, TempObject, is_trigger};
+use quorate_sql::temp::{PackedImage, StoredValue, TempObject, is_trigger};
 use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, ErrorCode, OptionalExtension as _, params_from_iter};
@@ -81,6 +81,24 @@ pub(crate) fn save(conn: &Connection, statements: &StatementCache) -> Result<Byt
     })
 }
 
+/// Compresses an image if it is large.
+pub(crate) fn pack(plain: Bytes) -> Bytes {
+    const BYTES_MIN: usize = 2048;
+    let compressed = (plain.len() >= BYTES_MIN).then(|| zstd::bulk::compress(&plain, 1).ok());
+    let packed = compressed.flatten().map(|it| PackedImage::encode(&plain, &it));
+    packed.filter(|it| it.len() < plain.len()).map_or(plain, Bytes::from)
+}
+
+fn decode(image: &[u8]) -> Option<Vec<TempObject>> {
+    match PackedImage::decode(image) {
+        Some(it) => {
+            quorate_codec::decode(&zstd::bulk::decompress(it.compressed, IMAGE_BYTES_MAX).ok()?)
+                .ok()
+        }
+        None => quorate_codec::decode(Some(image).filter(|it| it.len() <= IMAGE_BYTES_MAX)?).ok(),
+    }
+}
+
 /// Returns `None` as soon as the objects are known to exceed the size limit.
 fn read_objects(conn: &Connection) -> rusqlite::Result<Option<Vec<TempObject>>> {
     let mut list = conn.prepare(
@@ -138,10 +156,7 @@ pub(crate) fn restore(
     statements: &StatementCache,
     image: &[u8],
 ) -> Result<bool, ExecError> {
-    let objects: Vec<TempObject> = Some(image)
-        .filter(|image| image.len() <= IMAGE_BYTES_MAX)
-        .and_then(|image| quorate_codec::decode(image).ok())
-        .ok_or_else(malformed)?;
+    let objects = decode(image).ok_or_else(malformed)?;
     // The rows were checked, or deliberately not checked, when they were written.
     let foreign_keys = conn.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY).map_err(fault)?;
     let enforce = |on: bool| {
@@ -229,6 +244,22 @@ fn malformed() -> ExecError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn packed_image_has_the_limit_of_a_plain_one() {
+        for (bytes, fits) in [(100_000, true), (IMAGE_BYTES_MAX, false)] {
+            let (name, definition, columns) = Default::default();
+            let table = TempObject {
+                name,
+                definition,
+                columns,
+                values: vec![StoredValue::Blob(vec![7; bytes])],
+            };
+            let packed = pack(quorate_codec::encode(&vec![table]).into());
+            assert!(packed.len() < 1000);
+            assert_eq!(decode(&packed).is_some(), fits);
+        }
+    }
 
     #[test]
     fn encodings_match_the_recorded_schemas() {

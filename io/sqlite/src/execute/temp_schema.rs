@@ -83,7 +83,7 @@ impl Executor {
     }
 
     /// Saves the objects that outlive the transaction, or fails if they would be lost.
-    pub(crate) fn close_temp_schema(&mut self) -> Result<(), ExecError> {
+    pub(crate) fn close_temp_schema(&mut self, packs: bool) -> Result<(), ExecError> {
         match &self.temp.lifetime {
             _ if !self.temp.in_use => {}
             TempLifetime::Statement => {
@@ -97,6 +97,7 @@ impl Executor {
             TempLifetime::Transaction => {}
             TempLifetime::Connection(received) => {
                 let image = temp_image::save(&self.conn, &self.statements)?;
+                let image = if packs { temp_image::pack(image) } else { image };
                 self.temp.new_image = (image != *received).then_some(image);
             }
         }

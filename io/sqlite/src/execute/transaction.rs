@@ -556,7 +556,7 @@ impl Executor {
         if flags.writes && self.has_virtual_tables {
             self.flush_virtual_tables()?;
         }
-        self.close_temp_schema()?;
+        self.close_temp_schema(limits.packs_images)?;
         if self.sequences.has_table() && (flags.inserts || flags.sequences || flags.schema) {
             self.capture_sequences(flags)?;
         }

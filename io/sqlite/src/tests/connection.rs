@@ -245,6 +245,22 @@ fn temporary_sequences_hide_those_of_the_database_after_their_table_is_dropped()
 }
 
 #[test]
+fn large_image_is_packed_once_every_server_can_read_that() {
+    let (mut copies, mut client) = (Copies::new(), Client::default());
+    client.write(
+        &mut copies,
+        &["CREATE TEMP TABLE t AS SELECT 'row' AS a FROM generate_series(1, 5000)"],
+    );
+    for (packs, count) in [(false, 5001), (true, 5002), (true, 5003)] {
+        copies.limits.packs_images = packs;
+        client.write(&mut copies, &["INSERT INTO t VALUES(1)"]);
+        assert_eq!(quorate_sql::temp::PackedImage::decode(&client.0.temp).is_some(), packs);
+        let mut reader = copies.follower.reader().unwrap();
+        assert_eq!(client.read(&mut reader, "SELECT count(*) FROM t"), [[int(count)]]);
+    }
+}
+
+#[test]
 fn forged_image_cannot_reach_the_database() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let image = |definition: &str| {

@@ -191,7 +191,13 @@ impl Json for Result<StreamResponse, Error> {
 impl Json for PipelineResponse {
     fn write(&self, out: &mut Vec<u8>) {
         // There is no base URL: the client keeps using the same one.
-        append!(out, br#"{"baton":"#, self.baton);
+        match &self.baton {
+            // It may be long, and base64 needs no escapes.
+            Some(baton) => [r#"{"baton":""#, baton, "\""]
+                .iter()
+                .for_each(|it| out.extend_from_slice(it.as_bytes())),
+            None => append!(out, br#"{"baton":null"#),
+        }
         append!(out, br#","base_url":null,"results":"#, self.results, b"}");
     }
 }
