@@ -15,6 +15,7 @@ pub mod copy_report;
 pub mod feed;
 pub mod lexer;
 pub mod limits;
+pub mod packed;
 pub mod spool;
 pub mod temp;
 

@@ -129,7 +129,6 @@ pub use execute::workspace::Workspace;
 pub use ffi::brief::TIME as BRIEF_TIME;
 pub use ffi::cached_reads::is_supported as supports_cached_reads;
 pub use ffi::is_keyword;
-pub use ffi::packed_rows::PackedRows;
 pub use ffi::stack::STACK_BYTES;
 pub use files::adopt::{AdoptError, adopt, adopt_clone};
 pub use files::adopt::{check_adopted, write_position};

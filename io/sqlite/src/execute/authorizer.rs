@@ -269,7 +269,7 @@ fn authorize(
     let in_temp = database.is_some_and(|name| name.eq_ignore_ascii_case("temp"));
     match action {
         AuthAction::Read { table_name, .. } if visible_schema::is_filtered_listing(table_name) => {}
-        AuthAction::Read { table_name: crate::PackedRows::TABLE, .. } => {}
+        AuthAction::Read { table_name: quorate_sql::packed::PackedRows::TABLE, .. } => {}
         AuthAction::Read { table_name, .. } => {
             let is_pragma =
                 table_name.get(..7).is_some_and(|it| it.eq_ignore_ascii_case("pragma_"));

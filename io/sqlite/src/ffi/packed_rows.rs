@@ -6,60 +6,13 @@
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::ptr;
 
-use quorate_sql::Value;
+use quorate_sql::packed::{PackedRows, take_cell};
 use quorate_sql::spool::Cell;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
 use super::query_table::{ask_for_arguments, set_error};
 use super::value_ref;
-
-/// Rows as the parameter of [`PackedRows::TABLE`]: their width in one byte, then their cells.
-#[derive(Clone, Debug)]
-pub struct PackedRows(Vec<u8>);
-
-impl PackedRows {
-    /// The name of the table. Its columns are `c0`, `c1` and so on.
-    pub const TABLE: &str = "_quorate_packed_rows";
-    /// The number of its columns.
-    pub const WIDTH_MAX: u8 = u8::MAX;
-
-    /// No rows yet. If `width` exceeds [`Self::WIDTH_MAX`], they can only be [unpacked](Self::values).
-    #[must_use]
-    pub fn new(width: usize) -> Self {
-        Self(vec![u8::try_from(width).unwrap_or(0)])
-    }
-
-    /// Appends the next value.
-    pub fn push(&mut self, value: &Value) {
-        // This spares the server a check for UTF-8, which SQLite does not need.
-        let cell = if let Value::Text(text) = value {
-            Cell::RawText(text.as_bytes())
-        } else {
-            value.into()
-        };
-        self.0 = quorate_codec::append(&cell, std::mem::take(&mut self.0));
-    }
-
-    /// The values of all rows, with text as [`Value::RawText`].
-    #[must_use]
-    pub fn values(&self) -> Vec<Value> {
-        let mut rest = &self.0[1..];
-        std::iter::from_fn(|| take_cell(&mut rest).map(|cell| cell.append_to(None))).collect()
-    }
-
-    /// The argument for the table.
-    #[must_use]
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-fn take_cell<'a>(bytes: &mut &'a [u8]) -> Option<Cell<'a>> {
-    let (cell, rest) = quorate_codec::take::<Cell<'a>>(bytes).ok()?;
-    *bytes = rest;
-    Some(cell)
-}
 
 #[repr(C)]
 struct Cursor {
@@ -251,6 +204,8 @@ unsafe extern "C" fn rowid(cursor: *mut ffi::sqlite3_vtab_cursor, out: *mut i64)
 
 #[cfg(test)]
 mod tests {
+    use quorate_sql::Value;
+
     use super::*;
     use crate::testing::open_plain;
 
