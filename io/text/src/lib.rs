@@ -4,6 +4,7 @@
 //! A file is UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell's `>` writes it.
 #![forbid(unsafe_code)]
 
+pub mod csv;
 mod invisible;
 #[cfg(test)]
 mod tests;

@@ -10,6 +10,7 @@ use comfy_table::{
 };
 use quorate_node::sql::Value;
 use quorate_service::escape::printable;
+use quorate_text::csv::push_field;
 
 use super::script::literals::{blob_literal, identifier, literal};
 use crate::output::table;
@@ -193,10 +194,10 @@ impl RowFormatter {
                 match mode {
                     OutputMode::Csv if is_text && looks_like_formula(&text) => {
                         self.guarded += 1;
-                        push_csv_field(&mut output, &format!("'{text}"), text.contains(separator));
+                        push_field(&mut output, &format!("'{text}"), text.contains(separator));
                     }
                     OutputMode::Csv | OutputMode::RawCsv if is_text => {
-                        push_csv_field(&mut output, &text, text.contains(separator));
+                        push_field(&mut output, &text, text.contains(separator));
                     }
                     _ => output += &text,
                 }
@@ -378,20 +379,6 @@ fn json_value(value: &Value) -> String {
 /// Whether a spreadsheet may evaluate `text`, even in quotes. The console has the same rule.
 pub(super) fn looks_like_formula(text: &str) -> bool {
     text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
-}
-
-/// Appends text as a field of RFC 4180. An empty string is quoted to distinguish it from NULL. In
-/// some locales, a spreadsheet also starts a new cell at a semicolon or a tab.
-pub(super) fn push_csv_field(output: &mut String, text: &str, must_quote: bool) {
-    let is_plain = !text.is_empty()
-        && memchr::memchr3(b',', b';', b'\t', text.as_bytes()).is_none()
-        && memchr::memchr3(b'"', b'\n', b'\r', text.as_bytes()).is_none()
-        && !text.starts_with(' ')
-        && !text.ends_with(' ');
-    match is_plain && !must_quote {
-        true => *output += text,
-        false => _ = write!(output, "\"{}\"", text.replace('"', "\"\"")),
-    }
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! Writes CSV whose quotes tell an import the type of each value.
 
 use quorate_node::sql::Value;
+use quorate_text::csv::push_field;
 
 use crate::commands::import::columns::ColumnKind;
 use crate::commands::import::csv::{NULL_MARK, looks_like_json, repeats_header};
 use crate::commands::import::delimited::swallows_rows;
 use crate::commands::import::numbers::NumberFormat;
-use crate::commands::row_format::{plain, push_csv_field};
+use crate::commands::row_format::plain;
 use crate::commands::script::literals::parse_blob_literal;
 
 pub(super) struct CsvWriter {
@@ -23,7 +24,7 @@ impl CsvWriter {
             let is_odd = name.starts_with('\'')
                 || looks_like_json(name.as_bytes())
                 || name.starts_with("sep=");
-            push_csv_field(&mut output, name, is_odd || self.is_ambiguous(name));
+            push_field(&mut output, name, is_odd || self.is_ambiguous(name));
         }
         output + "\n"
     }
@@ -43,7 +44,7 @@ impl CsvWriter {
                 Value::Text(text) => {
                     let is_expected =
                         matches!(kind, ColumnKind::Text | ColumnKind::Date | ColumnKind::Other);
-                    push_csv_field(
+                    push_field(
                         output,
                         text,
                         is_like_header || !is_expected || self.is_ambiguous(text),

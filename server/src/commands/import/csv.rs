@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::delimited::{RowReader, Syntax};
+use super::delimited::{QUOTE_ADVICE, RowReader, Syntax};
 use super::numbers::NumberFormat;
 use super::options::{Format, ImportOptions};
 use super::record::{Record, Records, Spelling, is_same_name, shown};
@@ -46,10 +46,10 @@ impl CsvRecords {
             terminator,
             has_quotes: !options.no_quotes,
             is_spaced: false,
-            trusts_quotes: options.multiline,
+            advice: QUOTE_ADVICE,
         };
         let mut csv = Self {
-            rows: RowReader::new(input.text(pass)?, input.encoding, syntax),
+            rows: RowReader::new(input.text(pass)?, input.encoding, syntax, options.multiline),
             names: Arc::default(),
             header_line: 0,
             first: None,

@@ -1,170 +1,64 @@
-//! Splits CSV into rows and fields, strictly as in RFC 4180.
-//!
-//! The `csv` crate cannot do this: it accepts any stray quote, and does not tell an empty string
-//! from NULL.
+//! Reads the rows of a CSV file, and notices quotes that are valid but probably stray.
 
-use std::io::{BufRead as _, BufReader};
+use std::ops::{Deref, DerefMut};
 
-use memchr::{memchr, memchr_iter, memchr2};
+use memchr::memchr_iter;
+use quorate_text::csv;
+pub(super) use quorate_text::csv::Syntax;
 
 use super::numbers::NumberFormat;
-use super::record::{Record, Spelling};
+use super::record::Record;
 use crate::commands::input::{Reader, TextEncoding};
 
-const BUFFER_BYTES: usize = 256 * 1024;
-/// No request can carry a longer row, even if it is a BLOB in hexadecimal digits.
-const ROW_BYTES_MAX: usize = 1_000_000_000;
-const QUOTE_ADVICE: &str = "A field with a quotation mark must be enclosed in them, with its own \
+pub(super) const QUOTE_ADVICE: &str = "A field with a quotation mark must be enclosed in them, with its own \
     doubled, not escaped with a backslash. If the file never encloses fields, use --no-quotes";
 
-/// The punctuation of a file.
-#[derive(Clone, Copy)]
-pub(super) struct Syntax {
-    pub(super) separator: u8,
-    /// Ends rows in place of line ends.
-    pub(super) terminator: Option<u8>,
-    pub(super) has_quotes: bool,
-    /// A space after a separator belongs to it.
-    pub(super) is_spaced: bool,
-    /// Whether to accept a row for which [`swallows_rows`] holds.
-    pub(super) trusts_quotes: bool,
-}
-
 pub(super) struct RowReader {
-    input: BufReader<Reader>,
+    rows: csv::RowReader<Reader>,
     encoding: TextEncoding,
-    pub(super) syntax: Syntax,
-    /// The lines of the current row, with their ends.
-    pub(super) raw: Vec<u8>,
-    /// The number of lines that have been read.
-    pub(super) line: usize,
+    /// Whether to accept a row for which [`swallows_rows`] holds.
+    trusts_quotes: bool,
 }
 
 impl RowReader {
-    pub(super) fn new(input: Reader, encoding: TextEncoding, syntax: Syntax) -> Self {
-        let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Self { input, encoding, syntax, raw: Vec::new(), line: 0 }
+    pub(super) fn new(
+        input: Reader,
+        encoding: TextEncoding,
+        syntax: Syntax,
+        trusts_quotes: bool,
+    ) -> Self {
+        Self { rows: csv::RowReader::new(input, syntax), encoding, trusts_quotes }
     }
 
-    /// Reads the first line of the next row into [`Self::raw`], or returns `false` at the end.
-    pub(super) fn begin_row(&mut self) -> Result<bool, String> {
-        self.raw.clear();
-        Ok(self.append_line()?.is_some())
-    }
-
-    /// Appends a line, and returns the offset of its end: LF, CR or both.
-    fn append_line(&mut self) -> Result<Option<usize>, String> {
-        let (start, number) = (self.raw.len(), self.line + 1);
-        let failed = |error| format!("line {number}: {error}");
-        let end = loop {
-            let buffer = self.input.fill_buf().map_err(failed)?;
-            let found = match self.syntax.terminator {
-                Some(terminator) => memchr(terminator, buffer),
-                None => memchr2(b'\n', b'\r', buffer),
-            };
-            let taken = found.map_or(buffer.len(), |at| at + 1);
-            self.raw.extend_from_slice(&buffer[..taken]);
-            self.input.consume(taken);
-            match found {
-                Some(_) => break self.raw.len() - 1,
-                None if taken == 0 && self.raw.len() == start => return Ok(None),
-                None if taken == 0 => break self.raw.len(),
-                None if self.raw.len() > ROW_BYTES_MAX => {
-                    return Err(format!("line {number} is longer than {ROW_BYTES_MAX} bytes"));
-                }
-                None => {}
-            }
-        };
-        if self.raw.get(end) == Some(&b'\r')
-            && self.input.fill_buf().map_err(failed)?.starts_with(b"\n")
-        {
-            self.raw.push(b'\n');
-            self.input.consume(1);
-        }
-        self.line = number;
-        Ok(Some(end))
-    }
-
-    /// Splits the row that [`Self::begin_row`] has begun, reading its further lines. Quoted fields
-    /// are [`Spelling::Text`].
     pub(super) fn finish_row(&mut self, record: &mut Record) -> Result<(), String> {
-        let Syntax { separator, terminator, has_quotes, is_spaced, trusts_quotes } = self.syntax;
-        record.line = self.line;
-        record.places.clear();
-        let is_end =
-            |byte: &&u8| terminator.map_or(matches!(byte, b'\r' | b'\n'), |it| it == **byte);
-        let mut end = self.raw.len() - self.raw.iter().rev().take_while(is_end).count();
-        let has_quotes = has_quotes && memchr(b'"', &self.raw).is_some();
-        let (mut at, mut has_escapes) = (0, false);
-        while at <= end {
-            at += usize::from(is_spaced && at > 0 && self.raw.get(at) == Some(&b' '));
-            if has_quotes && self.raw.get(at) == Some(&b'"') {
-                let close = self.closing_quote(at, &mut end, &mut has_escapes)?;
-                record.places.push((at + 1..close, Spelling::Text));
-                at = close + 2;
-                continue;
-            }
-            let length = self.raw[at..end].iter().position(|byte| *byte == separator);
-            let range = at..length.map_or(end, |length| at + length);
-            if has_quotes && self.raw[range.clone()].contains(&b'"') {
-                let (line, field) = (self.line, record.places.len() + 1);
-                return Err(format!(
-                    "line {line}: field {field} has a stray quotation mark. {QUOTE_ADVICE}"
-                ));
-            }
-            at = range.end + 1;
-            record.places.push((range, Spelling::Plain));
-        }
-        let (first, last) = (record.line, self.line);
-        let text = self.encoding.check(&self.raw).map_err(|it| format!("line {first} {it}"))?;
-        if first < last && !trusts_quotes && swallows_rows(text, separator, record.places.len()) {
+        let Self { rows, encoding, trusts_quotes } = self;
+        rows.finish_row(record, |bytes| encoding.check(bytes))?;
+        let (first, last, text) = (record.line, rows.line, &record.text[..rows.raw.len()]);
+        if first < last
+            && !*trusts_quotes
+            && swallows_rows(text, rows.syntax.separator, record.places.len())
+        {
             return Err(format!(
                 "line {first}: a quotation mark opens a value that ends only on line {last}, but \
                  each of those lines looks like a row. If the mark is stray, correct it or use \
                  --no-quotes. If the value has several lines, use --multiline"
             ));
         }
-        record.text.clear();
-        record.text += text;
-        for (range, _) in
-            record.places.iter_mut().filter(|(_, it)| has_escapes && *it == Spelling::Text)
-        {
-            let start = record.text.len();
-            record.text += &text[range.clone()].replace("\"\"", "\"");
-            *range = start..record.text.len();
-        }
         Ok(())
     }
+}
 
-    /// Finds the quote that closes the one at `open`. Moves `end` to the end of its line.
-    fn closing_quote(
-        &mut self,
-        open: usize,
-        end: &mut usize,
-        has_escapes: &mut bool,
-    ) -> Result<usize, String> {
-        let (mut at, line) = (open + 1, self.line);
-        loop {
-            let Some(quote) = memchr(b'"', &self.raw[at..]).map(|offset| at + offset) else {
-                at = self.raw.len();
-                let further = if at < ROW_BYTES_MAX { self.append_line()? } else { None };
-                *end = further.ok_or_else(|| {
-                    format!("line {line}: a quotation mark is never closed. {QUOTE_ADVICE}")
-                })?;
-                continue;
-            };
-            match self.raw[..*end].get(quote + 1) {
-                Some(b'"') => (at, *has_escapes) = (quote + 2, true),
-                Some(next) if *next != self.syntax.separator => {
-                    return Err(format!(
-                        "line {line}: a quotation mark opens a field, but text follows the one that \
-                         closes it on line {}. {QUOTE_ADVICE}",
-                        self.line
-                    ));
-                }
-                _ => return Ok(quote),
-            }
-        }
+impl Deref for RowReader {
+    type Target = csv::RowReader<Reader>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.rows
+    }
+}
+
+impl DerefMut for RowReader {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.rows
     }
 }
 
@@ -204,9 +98,10 @@ mod tests {
             terminator: None,
             has_quotes: true,
             is_spaced: false,
-            trusts_quotes: false,
+            advice: QUOTE_ADVICE,
         };
-        let mut reader = RowReader::new(Box::new(text.as_bytes()), TextEncoding::Utf8, syntax);
+        let mut reader =
+            RowReader::new(Box::new(text.as_bytes()), TextEncoding::Utf8, syntax, false);
         let (mut rows, mut record) = (Vec::new(), Record::default());
         while reader.begin_row()? {
             reader.finish_row(&mut record)?;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
+use quorate_node::sql::packed::{PackedRows, insert_values};
 use quorate_node::sql::{Statement, Value};
-use quorate_sqlite::PackedRows;
 
 use super::columns::{Column, match_names};
 use super::options::{ImportOptions, OnConflict};
@@ -38,9 +38,7 @@ struct Shape {
 impl Shape {
     /// A statement with a parameter for each of `values`.
     fn statement(&self, values: &[Value]) -> Statement {
-        let row = format!("({})", vec!["?"; self.pairs.len()].join(","));
-        let rows = vec![row.as_str(); values.len() / self.pairs.len()].join(",");
-        Statement::with(format!("{} VALUES{rows}{}", self.head, self.tail), values)
+        insert_values((&self.head, &self.tail), self.pairs.len(), values)
     }
 }
 
@@ -54,13 +52,7 @@ struct Chunk {
 impl Chunk {
     fn statement(&self, may_pack: bool) -> Statement {
         let Shape { head, tail, pairs } = &*self.shape;
-        if !may_pack || pairs.len() > PackedRows::WIDTH_MAX.into() {
-            return self.shape.statement(&self.rows.values());
-        }
-        let columns = Vec::from_iter((0..pairs.len()).map(|at| format!("c{at}"))).join(",");
-        // Without `WHERE`, SQLite would take the `ON` of an upsert for that of a join.
-        let sql = format!("{head} SELECT {columns} FROM {}(?) WHERE 1{tail}", PackedRows::TABLE);
-        Statement::with(sql, [Value::Blob(self.rows.as_bytes().to_vec())])
+        self.rows.insert((head, tail), pairs.len(), may_pack)
     }
 }
 

@@ -1,48 +1,8 @@
 //! One row of a data file, in any format.
 
-use std::ops::Range;
 use std::sync::Arc;
 
-/// How a file has written a value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Spelling {
-    /// A CSV field whose type only its column or its content can tell.
-    Plain,
-    /// A JSON string, or a CSV field in quotes that it does not need.
-    Text,
-    /// A JSON number.
-    Number,
-    Base64,
-    Null,
-}
-
-/// A row, whose buffers the next one reuses.
-#[derive(Default)]
-pub(super) struct Record {
-    /// The line on which it starts, counted from 1.
-    pub(super) line: usize,
-    /// The names of the fields. Rows share them until they change.
-    pub(super) names: Arc<[String]>,
-    pub(super) text: String,
-    /// The places of the fields in `text`.
-    pub(super) places: Vec<(Range<usize>, Spelling)>,
-}
-
-impl Record {
-    pub(super) fn field(&self, index: usize) -> (&str, Spelling) {
-        let (range, spelling) = &self.places[index];
-        (&self.text[range.clone()], *spelling)
-    }
-
-    pub(super) fn fields(&self) -> impl Iterator<Item = (&str, Spelling)> + Clone {
-        (0..self.places.len()).map(|index| self.field(index))
-    }
-
-    pub(super) fn push(&mut self, text: &str, spelling: Spelling) {
-        self.places.push((self.text.len()..self.text.len() + text.len(), spelling));
-        self.text += text;
-    }
-}
+pub(super) use quorate_text::csv::{Record, Spelling};
 
 /// A reader of the rows of a file.
 pub(super) trait Records: Send {
