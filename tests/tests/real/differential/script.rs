@@ -1,7 +1,6 @@
 //! Generates SQL scripts from a seed. Statements need not succeed: errors are compared too.
 
-/// The tables that most statements use. All of them have the columns `k`, `a` and `b`.
-const TABLES: [&str; 4] = ["t1", "t2", "t3", "tmp"];
+use quorate_tests::Grammar;
 
 /// A statement for both databases.
 pub(super) enum Step {
@@ -14,9 +13,10 @@ pub(super) enum Step {
     AlterColumn(String),
 }
 
-/// Placeholders and their alternatives. A template refers to one as `{name}`; `{table}` is one of
-/// [`TABLES`].
-const CHOICES: [(&str, &[&str]); 15] = [
+/// Placeholders and their alternatives.
+const CHOICES: [(&str, &[&str]); 16] = [
+    // All of these have the columns `k`, `a` and `b`.
+    ("table", &["t1", "t2", "t3", "tmp"]),
     ("n", &["0", "1", "2", "3", "4", "5", "6", "7", "8"]),
     ("word", &["'red'", "'Red'", "'green'", "'blue sky'", "'5'", "'é'", "''"]),
     (
@@ -175,7 +175,7 @@ const TEMPLATES: &[(u32, &str)] = &[
 
 /// The setup, followed by the statements of `length` templates.
 pub(super) fn generate(seed: u64, length: usize) -> Vec<Step> {
-    let mut random = Random(blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof());
+    let mut random = Grammar::new(seed, &CHOICES);
     let weighted: Vec<&str> =
         TEMPLATES.iter().flat_map(|(weight, template)| (0..*weight).map(|_| *template)).collect();
     let body: Vec<&str> = (0..length).map(|_| random.pick(&weighted)).collect();
@@ -191,25 +191,4 @@ pub(super) fn generate(seed: u64, length: usize) -> Vec<Step> {
             None => Step::Sql(random.expand(line)),
         })
         .collect()
-}
-
-struct Random(blake3::OutputReader);
-
-impl Random {
-    fn pick<'a>(&mut self, choices: &[&'a str]) -> &'a str {
-        let mut bytes = [0; 2];
-        self.0.fill(&mut bytes);
-        choices[usize::from(u16::from_le_bytes(bytes)) % choices.len()]
-    }
-
-    fn expand(&mut self, template: &str) -> String {
-        let Some((before, rest)) = template.split_once('{') else { return template.to_owned() };
-        let (name, after) = rest.split_once('}').expect("a closing brace");
-        let choices = match CHOICES.iter().find(|(known, _)| *known == name) {
-            Some((_, choices)) => choices,
-            None => &TABLES[..],
-        };
-        let choice = self.pick(choices);
-        [before, &self.expand(choice), &self.expand(after)].concat()
-    }
 }
