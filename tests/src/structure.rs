@@ -61,6 +61,7 @@ fn each_crate_depends_only_on_the_layers_below_it() {
     check("io/client", &["raft", "sql", "text"]);
     check("io/client/libsqlite3", &["client", "sql"]);
     check("server/http", &[]);
+    check("server/postgres", &["client", "sql", "text"]);
     check("sim/model", &["raft"]);
 }
 
@@ -94,7 +95,7 @@ fn no_module_of_the_server_imports_one_above_it() {
     check_layers(
         "server/service",
         "blob_text clock counted error escape plaintext random secret_file shutdown timeouts own_defaults
-         admission advice listener api web auth gateway changes hrana native http proxy node",
+         admission advice listener api web auth gateway changes hrana postgres native http proxy node",
     );
     check_layers("server", "exit output args api_client commands cli");
 }
@@ -157,7 +158,7 @@ fn a_node_leaves_the_process_to_its_host() {
     let takes = r"process::(exit|abort)|tokio::signal|\be?print(ln)?!|set_hook|set_global_default";
     let takes = regex_lite::Regex::new(takes).unwrap();
     let mut crates = Vec::from_iter(crates_in("io").into_values());
-    crates.extend(["server/http", "server/service"].map(str::to_owned));
+    crates.extend(["server/http", "server/postgres", "server/service"].map(str::to_owned));
     for directory in crates.iter().filter(|it| !["io/client", "io/fuzz"].contains(&it.as_str())) {
         for path in sources(&Path::new(ROOT).join(directory).join("src")) {
             let text = fs::read_to_string(&path).unwrap_or_default();

@@ -174,6 +174,11 @@ impl<R> MeteredReader<R> {
         Self { inner, bytes_to_come: |_| 0, budget, buffered: 0, message: None }
     }
 
+    /// The stream, for writing.
+    pub(crate) fn stream_mut(&mut self) -> &mut R {
+        &mut self.inner
+    }
+
     /// Also uses `bytes_to_come` for that estimate.
     pub(crate) fn with_size_hint(self, bytes_to_come: fn(&R) -> usize) -> Self {
         Self { bytes_to_come, ..self }

@@ -57,6 +57,8 @@ pub mod node;
 #[doc(hidden)]
 pub mod plaintext;
 #[doc(hidden)]
+pub mod postgres;
+#[doc(hidden)]
 pub mod proxy;
 #[doc(hidden)]
 pub mod random;

@@ -8,10 +8,10 @@ use clap::Args;
 use quorate_client::{ConnectError, Options};
 use quorate_service::admission::RequestSizeArgs;
 use quorate_service::listener::Tls;
-use quorate_service::listener::{ListenAddress, bind_exact, raise_open_files};
+use quorate_service::listener::{Listen, ListenAddress, bind_exact, raise_open_files};
 use quorate_service::proxy::ProxyState;
 use quorate_service::shutdown::Phase;
-use quorate_service::{plaintext, proxy};
+use quorate_service::{plaintext, postgres, proxy};
 use tracing::{info, warn};
 
 use super::logging::LogArgs;
@@ -48,11 +48,15 @@ pub(crate) struct ProxyArgs {
     /// Listen address: HOST:PORT with an IP address, a name or an interface, or :PORT for all addresses
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
     listen: ListenAddress,
+    /// Listen address for PostgreSQL's drivers, in the forms of --listen or as PORT for 127.0.0.1. They send SQLite's SQL, and a
+    /// token as their password [default: off]
+    #[arg(long, env = "QUORATE_POSTGRES", value_name = "ADDR")]
+    postgres: Option<Listen>,
     /// Lend the proxy's token to every client that can connect: other Unix users, and other hosts if
     /// --listen is not a loopback address
     #[arg(long)]
     lend_token: bool,
-    /// PEM certificate chain; enables TLS on the listen address
+    /// PEM certificate chain; enables TLS on the listen addresses
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// PEM private key for --tls-cert
@@ -104,6 +108,12 @@ async fn serve(
             args.listen
         ))
     })?;
+    if let (Some(Listen::Addr(address)), None) = (&args.postgres, &tls)
+        && plaintext::check_listener("--postgres", address.first, args.target.allow_plaintext)?
+    {
+        warn!(%address, "--postgres listens without TLS on a non-loopback address; tokens and data are unencrypted");
+    }
+    let postgres = postgres::Port::bind(args.postgres.as_ref(), tls.as_ref()).await?;
     let to: Vec<String> =
         options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     let lends_token = options.token.is_some();
@@ -138,14 +148,16 @@ async fn serve(
     }
     info!(listening = %at, to = %to.join(","), lends_token, "proxy started");
     // Print the URL for callers that used port 0. A closed stdout is fine.
-    let _ = writeln!(std::io::stdout(), "{scheme}://{at}");
+    let second = postgres.as_ref().map(|it| format!("\npostgresql://{}", it.address()));
+    let _ = std::io::stdout()
+        .write_all(format!("{scheme}://{at}{}\n", second.unwrap_or_default()).as_bytes());
     let probe = proxy.remote.clone();
     tokio::spawn(async move {
         if let Some(reason) = probe.unreachable_reason(STARTUP_CHECK_TIMEOUT).await {
             warn!(%reason, "cluster is unavailable");
         }
     });
-    proxy::serve(listener, proxy, acceptor, args.lend_token).await;
+    proxy::serve(listener, proxy, acceptor, args.lend_token, postgres).await;
     info!("proxy stopped");
     Ok(())
 }

@@ -16,7 +16,10 @@ pub struct NodeInfo {
     pub http: Option<SocketAddr>,
     /// The address on which it listens for native clients, or `None` if that port is off.
     pub client: Option<SocketAddr>,
-    /// Whether the HTTP and client ports use TLS.
+    /// The address on which it listens for PostgreSQL's drivers, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub postgres: Option<SocketAddr>,
+    /// Whether the ports for clients use TLS.
     pub tls: bool,
 }
 
@@ -93,7 +96,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
         let pid = std::process::id();
-        let info = NodeInfo { pid, address, http: None, client: None, tls: false };
+        let info = NodeInfo { pid, address, http: None, client: None, postgres: None, tls: false };
         assert!(!info.is_running(data.path()), "the directory was never locked");
         let lock = DataDir::lock(data.path()).unwrap();
         assert!(info.is_running(data.path()));

@@ -75,6 +75,10 @@ impl Peer {
         Self { ip, local: ip.is_loopback() || local_addr == Some(ip), slot: None }
     }
 
+    pub(crate) fn is_local(&self) -> bool {
+        self.local
+    }
+
     /// Ties the peer to its connection's place at the port.
     pub(crate) fn in_slot(self, slot: Arc<Slot>) -> Self {
         Self { slot: Some(slot), ..self }
@@ -466,9 +470,37 @@ pub(crate) async fn authenticate(
     peer: &Peer,
     headers: &HeaderMap,
 ) -> Result<Principal, AuthRejection> {
+    conclude(auth, peer, |config| auth.authenticate_request(peer, headers, config)).await
+}
+
+/// Authenticates a login with one `secret`, which is a token if it has that form and otherwise the password of
+/// `user`.
+pub(crate) async fn authenticate_login(
+    auth: &Authenticator,
+    peer: &Peer,
+    user: &str,
+    secret: &str,
+) -> Result<Principal, AuthRejection> {
+    // The JSON of a signed token's header begins with `{"`.
+    let is_token = looks_like_token(secret)
+        || admin_token::has_admin_format(secret)
+        || secret.starts_with("eyJ") && signed::has_signed_format(secret);
+    let credentials = match is_token {
+        true => Credentials::Bearer(secret),
+        false => Credentials::Basic { user: user.to_owned(), password: secret.to_owned().into() },
+    };
+    conclude(auth, peer, |config| auth.authenticate(peer, credentials, config)).await
+}
+
+/// Verifies a password if `attempt` needs that, and logs and counts a failure.
+async fn conclude(
+    auth: &Authenticator,
+    peer: &Peer,
+    attempt: impl FnOnce(Option<&Arc<Configuration>>) -> AuthResult,
+) -> Result<Principal, AuthRejection> {
     let (config, is_current) = auth.handle.configuration_and_currency();
     let admit = |principal| peer.admit(principal).map_err(|error| AuthRejection::from(&error));
-    let result = auth.authenticate_request(peer, headers, config.as_ref());
+    let result = attempt(config.as_ref());
     let has_password = matches!(result, AuthResult::VerifyPassword { .. });
     let (error, user) = match result {
         AuthResult::Authenticated(principal) => return admit(principal),

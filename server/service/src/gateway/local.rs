@@ -39,25 +39,27 @@ pub(crate) struct LoopbackPorts {
     pub(crate) client: Option<SocketAddr>,
 }
 
-/// Counters for the native-protocol client port.
+/// Counters for the ports whose connections last.
 #[derive(Default)]
 pub(crate) struct ClientMetrics {
     /// The number of connections that are open now.
     pub(crate) clients: AtomicU64,
     pub(crate) requests: AtomicU64,
+    /// The number of connections that are open now on the port for PostgreSQL's drivers.
+    pub(crate) postgres_clients: AtomicU64,
 }
 
 impl ClientMetrics {
     /// Counts an open connection until the returned guard is dropped.
-    pub(crate) fn track_connection(&self) -> impl Drop + '_ {
+    pub(crate) fn track_connection(count: &AtomicU64) -> impl Drop + '_ {
         struct ConnectionGuard<'a>(&'a AtomicU64);
         impl Drop for ConnectionGuard<'_> {
             fn drop(&mut self) {
                 self.0.fetch_sub(1, Ordering::Relaxed);
             }
         }
-        self.clients.fetch_add(1, Ordering::Relaxed);
-        ConnectionGuard(&self.clients)
+        count.fetch_add(1, Ordering::Relaxed);
+        ConnectionGuard(count)
     }
 }
 

@@ -37,7 +37,17 @@ impl Backend {
     }
 
     /// Runs an SQL request. Returns within its timeout unless the request is making progress.
-    pub(crate) async fn sql(&self, request: Request) -> Response {
+    pub(crate) fn sql(&self, request: Request) -> impl Future<Output = Response> {
+        self.sql_while(request, || true)
+    }
+
+    /// Like [`Self::sql`]. A node cancels a slow request once it is no longer `wanted`, and still reports its
+    /// outcome. A proxy could not, so it lets the request run.
+    pub(crate) async fn sql_while(
+        &self,
+        request: Request,
+        wanted: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Response {
         let may_commit = request.op.may_commit();
         let response = match self {
             // Boxed, like other large futures on this path, because each request copies its future.
@@ -50,7 +60,7 @@ impl Backend {
                 let request = Work::request(request, principal.caller().cloned());
                 Box::pin(app.handle.sql_with_progress(request, || true)).await
             }
-            Self::Node(app, principal) => app.sql(principal, request, || true).await,
+            Self::Node(app, principal) => app.sql(principal, request, wanted).await,
         };
         response.unwrap_or_else(|_| match may_commit {
             true => RequestError::OutcomeUnknown.into(),

@@ -22,6 +22,7 @@ use crate::auth::Peer;
 use crate::listener::accept;
 use crate::listener::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
 use crate::listener::{BoundListener, Slot};
+use crate::postgres::unless_postgres;
 use crate::shutdown::{DrainGuard, Phase, Shutdown};
 use crate::web::upgrade::UpgradeTracker;
 
@@ -127,6 +128,7 @@ impl<F> ConnectionHandler<F> {
     ) where
         F: Fn(Peer, &TcpStream) -> S,
     {
+        let Some(stream) = unless_postgres(stream, "HTTP").await else { return };
         let peer = Peer::new(from, stream.local_addr().ok()).in_slot(slot);
         let service = (self.service)(peer, &stream);
         let Some(tls) = &self.tls else {

@@ -58,6 +58,10 @@ pub(crate) const CLIENTS: ListenerSpec = ListenerSpec {
     port: quorate_client::wire::PORT,
 };
 
+/// The listener for PostgreSQL's drivers, which is off by default.
+pub(crate) const POSTGRES: ListenerSpec =
+    ListenerSpec { name: "the port for PostgreSQL's drivers", flag: "--postgres", port: 5432 };
+
 /// The bound sockets of one port, which are not accepting connections yet.
 pub struct BoundListener {
     sockets: Vec<TcpListener>,

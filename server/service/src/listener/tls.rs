@@ -92,11 +92,16 @@ impl Tls {
     /// # Errors
     /// [`Error::Refused`] if rustls rejects its default settings.
     pub fn acceptor(self: &Arc<Self>) -> Result<TlsAcceptor, Error> {
+        self.acceptor_for("http/1.1")
+    }
+
+    /// Like [`Self::acceptor`], for the protocol with this name in ALPN.
+    pub(crate) fn acceptor_for(self: &Arc<Self>, protocol: &str) -> Result<TlsAcceptor, Error> {
         let config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| Error::Refused(format!("cannot initialize TLS: {error}")))?;
         let mut config = config.with_no_client_auth().with_cert_resolver(self.clone());
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        config.alpn_protocols = vec![protocol.into()];
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
 

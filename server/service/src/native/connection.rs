@@ -31,7 +31,7 @@ use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT, VERSION_REFUSAL};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
 use crate::auth::{Denial, Need, Peer, Principal, authenticate_client};
 use crate::counted::{Allowance, Counted};
-use crate::gateway::LocalNode;
+use crate::gateway::{ClientMetrics, LocalNode};
 use crate::listener::WRITE_TIMEOUT;
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
@@ -117,7 +117,7 @@ pub(super) async fn serve(
         connection.id = Some(sql::ClientConnection(getrandom::u64().map_err(io::Error::other)?));
     }
     wire::frame(&client::greeting(process), &mut connection.out);
-    let _client_guard = app.client_metrics.track_connection();
+    let _client_guard = ClientMetrics::track_connection(&app.client_metrics.clients);
     let is_stopping = stop_rx.clone();
     let result = connection.run(incoming, writer, stop_rx).await;
     // The clients of a node that stops are alive, and may take longer to find another.

@@ -22,6 +22,7 @@ use crate::auth::Peer;
 use crate::gateway::LocalNode;
 use crate::listener::accept;
 use crate::listener::{BoundListener, Slot};
+use crate::postgres::unless_postgres;
 
 /// The reason given to a client of another protocol version. The release number alone would not do
 /// as advice, because the builds between two releases share one.
@@ -97,6 +98,7 @@ async fn client(
     stop_rx: watch::Receiver<bool>,
 ) {
     let peer = Peer::new(from, stream.local_addr().ok()).in_slot(slot);
+    let Some(stream) = unless_postgres(stream, "client").await else { return };
     let result = match tls {
         None => connection::serve(app, stream, peer, layouts, stop_rx).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(&tls, stream)).await {

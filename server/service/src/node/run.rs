@@ -35,7 +35,7 @@ use crate::http::{App, AppState};
 use crate::listener::BoundListener;
 use crate::listener::Tls;
 use crate::shutdown::Phase;
-use crate::{advice, http, listener, native};
+use crate::{advice, http, listener, native, postgres};
 
 /// More threads would mostly wait for the lock of the node.
 const CLIENT_THREADS_MAX: usize = 16;
@@ -149,6 +149,7 @@ async fn node(
     let http_listener = listener::bind(&listener::HTTP, args.http.as_ref(), saved.http).await?;
     let client_listener =
         listener::bind(&listener::CLIENTS, args.client.as_ref(), saved.client).await?;
+    let postgres = postgres::Port::bind(args.postgres.as_ref(), tls.as_ref()).await?;
     // This comes last, so that a node that fails to start does not bind the process to its values.
     set_process_limits(args)?;
     config.node.request_memory = crate::admission::budget().clone();
@@ -160,7 +161,8 @@ async fn node(
     }
     let certificate = tls;
     let tls = certificate.as_ref().map(Tls::acceptor).transpose()?;
-    let listeners = Listeners { handle, http_listener, client_listener, tls, certificate, clients };
+    let listeners =
+        Listeners { handle, http_listener, client_listener, postgres, tls, certificate, clients };
     let result = run_identities(config, dir, (&data, &info_file), listeners, inbox, embedder).await;
     // After an error, the file may not have been removed yet.
     info_file.remove();
@@ -175,6 +177,7 @@ struct Listeners<'a> {
     handle: Handle,
     http_listener: Option<BoundListener>,
     client_listener: Option<BoundListener>,
+    postgres: Option<postgres::Port>,
     tls: Option<TlsAcceptor>,
     certificate: Option<std::sync::Arc<Tls>>,
 }
@@ -189,11 +192,19 @@ async fn run_identities(
     mut inbox: Inbox,
     embedder: Embedder<'_, impl FnOnce(Node) -> Result<(), Error>>,
 ) -> Result<(), Error> {
-    let Listeners { handle, mut http_listener, mut client_listener, tls, certificate, clients } =
-        listeners;
+    let Listeners {
+        handle,
+        mut http_listener,
+        mut client_listener,
+        mut postgres,
+        tls,
+        certificate,
+        clients,
+    } = listeners;
     let (stop_tx, stop_rx) = watch::channel(false);
     let http = http_listener.as_ref().map(|l| l.address);
     let client = client_listener.as_ref().map(|l| l.address);
+    let postgres_address = postgres.as_ref().map(postgres::Port::address);
     tokio::spawn(config.advertise.clone().refresh(handle.clone(), http, client));
     let write_failure = |error: std::io::Error| {
         Error::Storage(format!("cannot write to the data directory {}: {error}", data.display()))
@@ -248,7 +259,14 @@ async fn run_identities(
         }
         let (address, local) = (runtime.address(), runtime.local_address());
         token.write(data).map_err(write_failure)?;
-        let info = NodeInfo { pid: std::process::id(), address, http, client, tls: tls.is_some() };
+        let info = NodeInfo {
+            pid: std::process::id(),
+            address,
+            http,
+            client,
+            postgres: postgres_address,
+            tls: tls.is_some(),
+        };
         file.write(&info).map_err(write_failure)?;
         let port = |addr: Option<SocketAddr>| addr.map(|addr| addr.port());
         let ports = SavedPorts { node: Some(local.port()), http: port(http), client: port(client) };
@@ -271,6 +289,12 @@ async fn run_identities(
             let serve =
                 native::serve(http_listener, app.node.clone(), tls.clone(), stop_rx.clone());
             servers.spawn_on(serve, clients);
+        }
+        if let Some(port) = postgres.take() {
+            servers.spawn_on(
+                port.serve(postgres::Host::Node(app.node.clone()), app.shutdown.clone()),
+                clients,
+            );
         }
         if let Some(piped) = piped.take() {
             let serve = native::serve_in_process(piped, app.node.clone(), stop_rx.clone());

@@ -94,7 +94,11 @@ pub struct Settings {
     #[arg(long, env = "QUORATE_CLIENT", value_name = "ADDR")]
     #[arg(help_heading = "Ports and TLS")]
     pub client: Option<Listen>,
-    /// PEM certificate chain; enables TLS on the HTTP and client ports. Reloaded when the file
+    /// Listen address for PostgreSQL's drivers, in the forms of --http. They send SQLite's SQL [default: off]
+    #[arg(long, env = "QUORATE_POSTGRES", value_name = "ADDR")]
+    #[arg(help_heading = "Ports and TLS")]
+    pub postgres: Option<Listen>,
+    /// PEM certificate chain; enables TLS on the ports for clients. Reloaded when the file
     /// changes and on SIGHUP
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     #[arg(help_heading = "Ports and TLS")]
@@ -103,7 +107,7 @@ pub struct Settings {
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     #[arg(help_heading = "Ports and TLS")]
     pub tls_key: Option<PathBuf>,
-    /// Allow --http and --client to listen beyond loopback without TLS. Tokens, passwords and data
+    /// Allow --http, --client and --postgres to listen beyond loopback without TLS. Tokens, passwords and data
     /// then cross the network unencrypted
     #[arg(long, env = "QUORATE_ALLOW_PLAINTEXT", value_parser = BoolishValueParser::new())]
     #[arg(help_heading = "Ports and TLS")]

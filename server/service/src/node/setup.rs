@@ -278,9 +278,11 @@ fn cluster_warnings(passwords: &Passwords, net: &NetConfig) -> Vec<String> {
 /// [`Error::Settings`] if the operator has not asked for that.
 fn check_plaintext(args: &Settings) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
-    for (port, flag, listen) in
-        [("HTTP", "--http", &args.http), ("CLIENTS", "--client", &args.client)]
-    {
+    for (port, flag, listen) in [
+        ("HTTP", "--http", &args.http),
+        ("CLIENTS", "--client", &args.client),
+        ("POSTGRES", "--postgres", &args.postgres),
+    ] {
         if let Some(Listen::Addr(address)) = listen
             && args.tls_cert.is_none()
             && plaintext::check_listener(flag, address.first, args.allow_plaintext)?

@@ -18,6 +18,7 @@ mod routes;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::FutureExt as _;
+use futures_util::future::OptionFuture;
 use hyper::service::service_fn;
 use quorate_client::Options;
 use tokio::net::TcpStream;
@@ -32,6 +33,7 @@ use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
 use crate::listener::BoundListener;
 use crate::listener::Tls;
+use crate::postgres;
 use crate::shutdown::{Phase, Shutdown};
 use crate::timeouts::ClientTimeouts;
 
@@ -70,7 +72,10 @@ pub async fn serve(
     proxy: Proxy,
     tls: Option<TlsAcceptor>,
     lends_to_all: bool,
+    postgres: Option<postgres::Port>,
 ) {
+    let host = postgres::Host::Proxy(proxy.remote.clone());
+    let postgres = OptionFuture::from(postgres.map(|it| it.serve(host, proxy.shutdown.clone())));
     let (routes, shutdown) = (routes(proxy.clone()), proxy.shutdown.clone());
     let delay = proxy.remote.timeouts.shutdown_delay();
     let sweeping = tokio::spawn(remote::sweep(proxy.remote.clone()));
@@ -91,6 +96,6 @@ pub async fn serve(
             dispatch(proxy.clone(), borrower, routes.clone(), request).boxed()
         })
     };
-    tokio::join!(serve_with(listener, service, tls, shutdown.clone()), drain);
+    tokio::join!(serve_with(listener, service, tls, shutdown.clone()), postgres, drain);
     sweeping.abort();
 }

@@ -177,4 +177,6 @@ fn node_metrics(metrics: &mut Metrics, view: &StatusView, client_metrics: &Clien
         [&client_metrics.clients, &client_metrics.requests].map(|n| n.load(Ordering::Relaxed));
     scalar("clients", "Open connections on the client port.", clients);
     scalar("client_requests_total", "Requests received on the client port.", requests);
+    let postgres_clients = client_metrics.postgres_clients.load(Ordering::Relaxed);
+    scalar("postgres_clients", "Open connections on the port of --postgres.", postgres_clients);
 }
