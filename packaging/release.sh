@@ -52,9 +52,11 @@ step_lint() {
     cargo package --workspace --locked --allow-dirty --quiet --list >/dev/null
     actionlint .github/workflows/*.yml
     shellcheck .ci/{full,check-macos,clippy-wrapper} tests/{upgrade,install/run,kubernetes/{cluster,run}}.sh packaging/*.sh \
-        packaging/debian/{build.sh,postinst,postrm,prerm}
+        packaging/debian/{build.sh,postinst,postrm,prerm} tests/tests/real/postgres/clients/*.sh
     helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
-    "$tools/python-lint/bin/ruff" check --quiet --no-cache tests/src/bench/wide tests/tests/real/library/batches.py
+    "$tools/python-lint/bin/ruff" check --quiet --no-cache tests/src/bench/wide tests/tests/real/library/batches.py \
+        tests/tests/real/postgres/clients
+    biome lint --error-on-warnings tests/tests/real/postgres/clients/*.mjs
     "$tools/python-lint/bin/mypy" --strict --cache-dir /dev/null tests/src/bench/wide
 }
 

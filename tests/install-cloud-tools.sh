@@ -75,7 +75,7 @@ if ! is_installed rclone rclone=1.73.3; then
 fi
 
 # For `packaging/release.sh lint`.
-linters=(actionlint=1.7.12 cargo-deny=0.19.0 shellcheck=0.11.0)
+linters=(actionlint=1.7.12 biome=2.4.10 cargo-deny=0.19.0 shellcheck=0.11.0)
 if ! is_installed lint "${linters[@]}"; then
     rm -rf "$directory/lint"
     micromamba create --quiet --yes --prefix "$directory/lint" --channel conda-forge "${linters[@]}"

@@ -13,20 +13,24 @@ for pair in systemctl:systemd pgrep:procps openssl:openssl curl:curl; do
     command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
 done
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-# For the client library.
+# For the client library, and for PostgreSQL's drivers.
 for name in valgrind libsqlite3-dev rake ruby-railties ruby-activerecord ruby-sqlite3 \
     php-cli php-sqlite3 php-laravel-framework php-doctrine-dbal \
-    default-jdk-headless libxerial-sqlite-jdbc-java libhikaricp-java unixodbc libsqliteodbc; do
+    default-jdk-headless libxerial-sqlite-jdbc-java libhikaricp-java unixodbc libsqliteodbc \
+    libpostgresql-jdbc-java odbc-postgresql \
+    golang-go golang-github-jackc-pgx-v4-dev golang-github-lib-pq-dev; do
     [ "$(dpkg-query -Wf '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
 done
 daemons=()
 for name in nginx haproxy; do
     [ -x "/usr/sbin/$name" ] || daemons+=("$name")
 done
+# Only the server's package has pgbench.
+compgen -G '/usr/lib/postgresql/*/bin/pgbench' >/dev/null || daemons+=(postgresql)
 if [ $((${#missing[@]} + ${#daemons[@]})) -gt 0 ]; then
     apt-get update -qq
     (
-        # The tests start their own balancers, so the packages must not start theirs.
+        # The tests start their own servers, so the packages must not start theirs.
         if [ ! -e /usr/sbin/policy-rc.d ]; then
             trap 'rm /usr/sbin/policy-rc.d' EXIT
             printf '#!/bin/sh\nexit 101\n' | install /dev/stdin /usr/sbin/policy-rc.d

@@ -79,6 +79,7 @@ mod packaging;
 mod partitioned_writes;
 mod partitions;
 mod playground;
+mod postgres;
 mod production;
 mod prometheus;
 mod proxy;
