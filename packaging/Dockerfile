@@ -10,7 +10,8 @@ ENV PATH=/usr/bin
 ENV QUORATE_DATA=/var/lib/quorate/data
 VOLUME /var/lib/quorate
 # The HTTP and client ports stay on loopback until QUORATE_HTTP and QUORATE_CLIENT open them, with TLS.
-EXPOSE 2424 2434 2480
+# QUORATE_POSTGRES=:5432 opens the port for PostgreSQL's drivers.
+EXPOSE 2424 2434 2480 5432
 HEALTHCHECK --interval=5s --start-period=60s CMD ["quorate", "status", "--wait=1"]
 ENTRYPOINT ["quorate"]
 CMD ["start"]

@@ -26,7 +26,10 @@ password: ""
 # Name of a Secret with the key `password`.
 existingSecret: ""
 
-# The HTTP and client ports use TLS. By default, a certificate for ten years is generated at install
+# Opens port 5432 for PostgreSQL's drivers, which send SQLite's SQL. See docs/guide/postgres.md.
+postgres: false
+
+# The ports for clients use TLS. By default, a certificate for ten years is generated at install
 # time and kept across upgrades; clients trust `ca.crt` in the Secret RELEASE-certificate. To use your
 # own, name a kubernetes.io/tls Secret. Tools such as `helm template` must do so, because they would
 # generate another each time. The certificate needs the names by which clients know the Service, such
@@ -69,7 +72,7 @@ serviceMonitor:
 networkPolicy:
   # Admits only this release's pods to the replication port.
   enabled: false
-  # NetworkPolicy peers that may use the HTTP and client ports, including Prometheus. Empty admits all.
+  # NetworkPolicy peers that may use the ports for clients, including Prometheus. Empty admits all.
   clients: []
 
 serviceAccount:

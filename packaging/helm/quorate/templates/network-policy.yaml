@@ -14,5 +14,5 @@ spec:
             matchLabels:
               {{- include "quorate.selector" . | nindent 14 }}
     - from: {{ toJson .Values.networkPolicy.clients }}
-      ports: [{ port: http }, { port: client }]
+      ports: [{ port: http }, { port: client }{{ if .Values.postgres }}, { port: postgres }{{ end }}]
 {{- end }}

@@ -8,6 +8,9 @@ spec:
   ports:
     - { name: http, port: 2480, targetPort: http }
     - { name: client, port: 2424, targetPort: client }
+    {{- if .Values.postgres }}
+    - { name: postgres, port: 5432, targetPort: postgres }
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service

@@ -80,6 +80,9 @@ spec:
             - { name: QUORATE_PORT, value: "2434" }
             - { name: QUORATE_HTTP, value: "[::]:2480" }
             - { name: QUORATE_CLIENT, value: "[::]:2424" }
+            {{- if .Values.postgres }}
+            - { name: QUORATE_POSTGRES, value: "[::]:5432" }
+            {{- end }}
             - { name: QUORATE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelay | quote }} }
             - name: QUORATE_DISCOVER
               {{- if eq .Values.discovery "kubernetes" }}
@@ -113,6 +116,9 @@ spec:
             - { name: cluster, containerPort: 2434 }
             - { name: http, containerPort: 2480 }
             - { name: client, containerPort: 2424 }
+            {{- if .Values.postgres }}
+            - { name: postgres, containerPort: 5432 }
+            {{- end }}
           startupProbe:
             httpGet: { path: /healthz, port: http, scheme: {{ $scheme }} }
             periodSeconds: 2
