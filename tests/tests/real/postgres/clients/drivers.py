@@ -193,7 +193,7 @@ class Odbc:
     def check(self):
         connection = self.connect("", autocommit=False)
         cursor = connection.cursor()
-        row = ("a", datetime(2026, 12, 31, 23, 30), *ROW[1:2], *ROW[3:])  # noqa: DTZ001
+        row = ("a", datetime(2026, 12, 31, 23, 30), *ROW[1:2], *ROW[3:])
         cursor.execute("INSERT INTO x (s, at, day, price, flag, data) VALUES (?, ?, ?, ?, ?, ?)", row)
         fails("23505", cursor.execute, "INSERT INTO x (s) VALUES ('a')")
         connection.commit()
