@@ -212,6 +212,11 @@ impl Node {
         self.listen_address("http")
     }
 
+    /// Like [`Node::client`], for the port of `--postgres`.
+    pub fn postgres(&self) -> Result<String, String> {
+        self.listen_address("postgres")
+    }
+
     fn listen_address(&self, key: &str) -> Result<String, String> {
         let file = self.data.join("node.json");
         let text = fs::read_to_string(file).map_err(|e| self.error_with_name(&e.to_string()))?;

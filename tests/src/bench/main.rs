@@ -59,6 +59,10 @@ enum Command {
     ///
     /// Needs the Debian packages postgresql and time.
     Import(postgres::import::Options),
+    /// Bulk loads by JDBC and COPY, with the same clients for Quorate and PostgreSQL
+    ///
+    /// Needs the Debian packages postgresql, default-jdk-headless and libpostgresql-jdbc-java.
+    Bulk(postgres::bulk::Options),
     /// The same workloads on this build and on others, in short alternating turns
     Builds(postgres::builds::Options),
     /// The training workload for profile-guided optimization, which takes about a minute
@@ -129,6 +133,7 @@ fn main() {
         Command::Wide(options) => wide::run(&options),
         Command::Library(options) => postgres::library::run(&options),
         Command::Import(options) => in_lab(|lab| postgres::import::run(lab, &options)),
+        Command::Bulk(options) => in_lab(|lab| postgres::bulk::run(lab, &options)),
         Command::Builds(options) => postgres::builds::run(&options),
         Command::Train => in_lab(postgres::train::run),
         Command::Feed(options) => postgres::feed::run(&options),

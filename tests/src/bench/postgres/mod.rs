@@ -3,6 +3,7 @@
 //! `docs/performance.md` describes the method and its limits.
 
 pub(crate) mod builds;
+pub(crate) mod bulk;
 mod chart;
 pub(crate) mod feed;
 mod hrana;
@@ -94,6 +95,8 @@ enum Variant {
     NonOwner,
     /// Quorate through `quorate proxy`
     Proxy,
+    /// Quorate at the owner, driven by pgbench
+    Pgbench,
     /// PostgreSQL with a round trip of 2 ms between servers
     PostgresDelayed,
     /// Quorate at the owner, with a round trip of 2 ms between servers
@@ -110,6 +113,7 @@ impl Variant {
             Self::Concurrent => "Quorate, concurrent",
             Self::NonOwner => "Quorate, non-owner",
             Self::Proxy => "Quorate, proxy",
+            Self::Pgbench => "Quorate, pgbench",
             Self::PostgresDelayed => "PostgreSQL, 2 ms",
             Self::OwnerDelayed => "Quorate, owner, 2 ms",
             Self::Sqlite => "SQLite, in process",
@@ -136,7 +140,7 @@ impl Variant {
     /// Variants with the same value are measured on the same servers.
     fn deployment(self) -> Self {
         match self {
-            Self::Concurrent | Self::NonOwner | Self::Proxy => Self::Owner,
+            Self::Concurrent | Self::NonOwner | Self::Proxy | Self::Pgbench => Self::Owner,
             other => other,
         }
     }
@@ -147,10 +151,8 @@ impl Variant {
             Self::Postgres | Self::PostgresDelayed => {
                 Box::new(postgresql::Cluster::start(lab, delayed))
             }
-            Self::Owner | Self::Concurrent | Self::NonOwner | Self::Proxy | Self::OwnerDelayed => {
-                Box::new(quorate::Cluster::start(lab, lab.nodes(3), delayed))
-            }
             Self::Sqlite => Box::new(sqlite::Database::create(lab)),
+            _ => Box::new(quorate::Cluster::start(lab, quorate::nodes_for_drivers(lab), delayed)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Drives PostgreSQL with `pgbench` and prepared statements.
+//! Drives PostgreSQL or Quorate with `pgbench` and prepared statements.
 
 use std::fmt::Write as _;
 use std::fs;

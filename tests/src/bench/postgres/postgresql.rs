@@ -36,7 +36,7 @@ const SETTINGS: [&str; 8] = [
 ];
 
 /// Returns the path of `name` in the newest installed version.
-fn program(name: &str) -> PathBuf {
+pub(super) fn program(name: &str) -> PathBuf {
     let entries = fs::read_dir(VERSIONS).into_iter().flatten().flatten();
     let newest = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()).max();
     let newest = newest.expect("PostgreSQL is missing; install the Debian package postgresql");
@@ -59,7 +59,7 @@ fn command(lab: &Lab, name: &str, port: u16) -> Command {
 }
 
 /// Runs `command`. Returns its standard output, or its standard error if it fails.
-fn output(command: &mut Command) -> Result<String, String> {
+pub(super) fn output(command: &mut Command) -> Result<String, String> {
     let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }

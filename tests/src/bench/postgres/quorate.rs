@@ -1,15 +1,30 @@
 //! Three Quorate nodes with default settings.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use quorate_tests::{Lab, Node, Proxy};
 
 use super::measurement::Measurement;
 use super::relay::Relay;
 use super::workload::{self, Workload};
-use super::{Deployment, Load, Variant, hrana};
+use super::{Deployment, Load, Variant, hrana, pgbench, postgresql};
 use crate::cluster::Quorate;
 use crate::large::terms;
+
+/// Three nodes that also have a port for PostgreSQL's drivers.
+pub(super) fn nodes_for_drivers(lab: &Lab) -> Vec<Node> {
+    lab.nodes_with(3, ["--postgres", "127.0.0.1:0"])
+}
+
+/// One of PostgreSQL's programs, connected to the database `bench` at `node`.
+pub(super) fn client(name: &str, node: &Node) -> Command {
+    let address: SocketAddr = node.postgres().expect("a port").parse().expect("an address");
+    let mut command = Command::new(postgresql::program(name));
+    command.env("PGHOST", address.ip().to_string()).env("PGPORT", address.port().to_string());
+    command.env("PGUSER", "bench").env("PGPASSWORD", node.admin_token()).env("PGDATABASE", "bench");
+    command
+}
 
 pub(super) struct Cluster<'a> {
     lab: &'a Lab,
@@ -78,8 +93,11 @@ impl<'a> Cluster<'a> {
         let servers = Vec::from_iter(nodes.iter().map(Node::id).chain(proxy.iter().map(Proxy::id)));
         let begin =
             if variant == Variant::Concurrent { "BEGIN CONCURRENT" } else { "BEGIN IMMEDIATE" };
-        let measurement =
-            hrana::run((&address, &node.admin_token()), (workload, begin), load, &servers);
+        let measurement = if variant == Variant::Pgbench {
+            pgbench::run(client("pgbench", node), &self.lab.path(""), workload, load, &servers)
+        } else {
+            hrana::run((&address, &node.admin_token()), (workload, begin), load, &servers)
+        };
         assert_eq!(self.quorate.leader(), owner, "the owner changed during the measurement");
         measurement
     }
