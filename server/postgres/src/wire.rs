@@ -1,5 +1,7 @@
 //! Reads and writes messages, within limits on their size.
 
+use std::time::Duration;
+
 use bytes::{Buf as _, BytesMut};
 use pgwire::messages::{
     DecodeContext, Message, PgWireFrontendMessage as Frontend, ProtocolVersion,
@@ -13,6 +15,8 @@ use crate::error::{Code, Error};
 const READ_BYTES: usize = 16 * 1024;
 /// Output is written once it has this size, without waiting for a `Sync`.
 const OUTPUT_BYTES: usize = 64 * 1024;
+/// The time for a client to read the error that ends its connection.
+const LINGER: Duration = Duration::from_millis(100);
 /// The type and the length of a message.
 const HEADER_BYTES: usize = 5;
 
@@ -121,6 +125,10 @@ impl Wire {
     pub(crate) async fn close(&mut self, error: &Error) {
         if self.put(&error.response(true)).is_ok() && self.flush().await.is_ok() {
             let _ = self.socket.shutdown().await;
+            // Closing a socket with unread data sends a reset, which could discard the error.
+            let (mut rest, mut sink) =
+                ((&mut self.socket).take(OUTPUT_BYTES as u64), tokio::io::sink());
+            let _ = tokio::time::timeout(LINGER, tokio::io::copy(&mut rest, &mut sink)).await;
         }
     }
 }

@@ -23,6 +23,7 @@ const REQUEST_BYTES: usize = 512 * 1024;
 const VALUES_MAX: usize = 4096;
 /// The line with which old clients end the text formats.
 const END_MARK: &[u8] = b"\\.";
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 fn bad_data(problem: impl Into<String>) -> Error {
     Error::new(Code::BAD_COPY_DATA, problem)
@@ -43,6 +44,10 @@ struct Loader<'c> {
 impl Loader<'_> {
     /// Takes the complete rows from `data`.
     fn take(&mut self, data: &mut BytesMut, is_last: bool) -> Result<(), Error> {
+        // Spreadsheets begin a file with this.
+        if self.rows == 0 && data.starts_with(BYTE_ORDER_MARK) {
+            data.advance(BYTE_ORDER_MARK.len());
+        }
         let end = match self.copy.format {
             Format::Binary => return self.take_binary(data, is_last),
             _ if is_last => data.len(),

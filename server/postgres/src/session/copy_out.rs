@@ -1,7 +1,5 @@
 //! `COPY … TO STDOUT`.
 
-use std::sync::Arc;
-
 use bytes::{BufMut as _, BytesMut};
 use pgwire::messages::copy::{CopyData, CopyDone, CopyOutResponse};
 use quorate_sql::{Statement, Value};
@@ -65,13 +63,14 @@ fn put_row(copy: &Copy, shape: &Shape, row: &[Value], out: &mut BytesMut) -> Res
 impl Session {
     /// Returns the number of rows.
     pub(super) async fn copy_out(&mut self, copy: &Copy) -> Result<u64, Error> {
-        let prepared = Arc::new(Prepared::new(Command::parse(&copy.query)?, &[])?);
+        let mut prepared = Prepared::new(Command::parse(&copy.query)?, &[])?;
         if prepared.sql().is_none_or(|sql| sql.writes) {
             return Err(Error::new(Code::SYNTAX, "COPY takes a table or a SELECT"));
         }
         if self.block != Block::None {
             self.open(false).await?;
         }
+        Box::pin(self.infer(&mut prepared, false)).await?;
         let mut rows = self.execute(Statement::new(&copy.query)).await?;
         let columns = std::mem::take(&mut rows.columns);
         let (types, mut cursor) = (prepared.result_types(&columns), Cursor::new(rows, &self.link));

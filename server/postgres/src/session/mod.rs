@@ -30,7 +30,7 @@ use self::transaction::Block;
 use crate::error::{Code, Error};
 use crate::link::Link;
 use crate::settings::Settings;
-use crate::sql::{Command, rewrite};
+use crate::sql::{Command, SplitTrigger, rewrite};
 use crate::wire::{Incoming, Wire, put};
 
 /// The queue is run once it has this size, without waiting for a `Sync`.
@@ -69,6 +69,7 @@ pub(crate) struct Session {
     queue_bytes: usize,
     /// The portal of a `Describe` that is not answered yet. If an `Execute` follows, its values tell the types.
     undescribed: Option<String>,
+    trigger: SplitTrigger,
 }
 
 impl Session {
@@ -85,6 +86,7 @@ impl Session {
             queue,
             queue_bytes: 0,
             undescribed: None,
+            trigger: SplitTrigger::default(),
         }
     }
 
@@ -156,6 +158,7 @@ impl Session {
             return Err(error);
         }
         self.undescribed = None;
+        self.trigger.fail();
         self.fail_transaction().await;
         self.wire.put(&error.response(false))
     }
@@ -212,7 +215,10 @@ impl Session {
                 self.settle(false).await?;
                 self.wire.flush().await?;
             }
-            Frontend::Sync(_) => self.settle(true).await?,
+            Frontend::Sync(_) => {
+                self.trigger.check_finished()?;
+                self.settle(true).await?;
+            }
             // These may still arrive after a `COPY` has failed.
             Frontend::CopyData(_) | Frontend::CopyDone(_) | Frontend::CopyFail(_) => {}
             _ => return Err(Error::violation("it is not expected here")),
@@ -235,11 +241,24 @@ impl Session {
         if is_urgent || is_full { self.settle(false).await } else { Ok(()) }
     }
 
+    /// The statements of `script`, of which there is at least one.
+    fn commands(&mut self, script: &str) -> Result<Vec<Command>, Error> {
+        let Some(script) = self.trigger.join(script)? else {
+            return Ok(vec![Command::Nothing("CREATE TRIGGER (continues until END)")]);
+        };
+        let commands =
+            Script(&rewrite(&script)?).map(Command::parse).collect::<Result<Vec<_>, _>>()?;
+        Ok(if commands.is_empty() { vec![Command::Empty] } else { commands })
+    }
+
     async fn query(&mut self, script: &str) -> Result<(), Error> {
-        let script = rewrite(script)?;
-        let is_empty = Script(&script).next().is_none();
-        for text in Script(&script).chain(is_empty.then_some("")) {
-            let mut prepared = Prepared::new(Command::parse(text)?, &[])?;
+        let commands = self.commands(script)?;
+        // Only psql shows that a statement was taken as a part. A program would believe that it has run.
+        if self.settings.get("application_name")?.1 != "psql" {
+            self.trigger.check_finished()?;
+        }
+        for command in commands {
+            let mut prepared = Prepared::new(command, &[])?;
             if !prepared.parameters.is_empty() {
                 return Err(Error::new(Code::SYNTAX, "a simple query has no parameters"));
             }
@@ -259,17 +278,16 @@ impl Session {
     }
 
     async fn parse(&mut self, Parse { name, query, type_oids, .. }: Parse) -> Result<(), Error> {
-        let (name, script) = (name.unwrap_or_default(), rewrite(&query)?);
+        let name = name.unwrap_or_default();
         // A driver parses a name again if an earlier error has made it assume that this message was skipped.
         self.statements.remove(&name);
-        let mut texts = Script(&script);
-        let (text, None) = (texts.next().unwrap_or_default(), texts.next()) else {
+        let Ok([command]) = <[_; 1]>::try_from(self.commands(&query)?) else {
             return Err(Error::new(
                 Code::SYNTAX,
                 "cannot insert multiple commands into a prepared statement",
             ));
         };
-        let mut prepared = Prepared::new(Command::parse(text)?, &type_oids)?;
+        let mut prepared = Prepared::new(command, &type_oids)?;
         let bytes =
             || self.statements.iter().map(|(name, it)| name.len() + it.bytes()).sum::<usize>();
         if !name.is_empty() && bytes() + prepared.bytes() > PREPARED_BYTES_MAX {

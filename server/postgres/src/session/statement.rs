@@ -23,6 +23,8 @@ type Parameter = Option<(u32, Input)>;
 pub(super) struct Prepared {
     pub(super) command: Command,
     pub(super) parameters: Vec<Parameter>,
+    /// The types that the statement gives its parameters, if they were needed.
+    contexts: Vec<Option<Type>>,
     /// The columns of a statement that has been described, and their types as far as it tells them.
     described: OnceLock<(Vec<Column>, Vec<Option<Type>>)>,
     /// The last description that the client has got, and whether that was one of the statement itself. A
@@ -59,7 +61,8 @@ impl Prepared {
             };
         let parameters =
             (0..used.len().max(oids.len())).map(parameter).collect::<Result<_, _>>()?;
-        Ok(Self { command, parameters, described: OnceLock::new(), announced: Mutex::default() })
+        let (contexts, described, announced) = Default::default();
+        Ok(Self { command, parameters, contexts, described, announced })
     }
 
     pub(super) fn sql(&self) -> Option<&Sql> {
@@ -97,7 +100,8 @@ impl Prepared {
         let decode = |(index, (value, parameter)): (usize, (&Option<Bytes>, &Parameter))| {
             let Some(bytes) = value else { return Ok(Value::Null) };
             let (input, number) = (parameter.ok_or_else(|| untyped(index))?.1, index + 1);
-            input.decode(bytes, is_binary(formats, index)).map_err(|it| {
+            let context = self.contexts.get(index).copied().flatten();
+            input.decode_for(context, bytes, is_binary(formats, index)).map_err(|it| {
                 let advice = match input.is_inferred
                     && [Code::INVALID_TEXT, Code::INVALID_BINARY].contains(&it.code)
                 {
@@ -132,7 +136,7 @@ impl Prepared {
         match (self.described.get(), self.sql()) {
             (Some((described, types)), _) if described == columns => types.clone(),
             (_, Some(sql)) if columns.iter().any(|it| it.decltype.is_none()) => {
-                declared_or(columns, Inference::new(&sql.text).results(columns.len()))
+                declared_or(columns, Inference::new(&sql.text).results(columns))
             }
             _ => columns.iter().map(declared).collect(),
         }
@@ -175,8 +179,7 @@ impl Portal {
 }
 
 impl Session {
-    /// Gives the parameters their types. A statement that `is_reused` is also checked, and described
-    /// with more effort.
+    /// Gives the parameters their types. A statement that `is_reused` is also checked and described.
     pub(super) async fn infer(
         &mut self,
         prepared: &mut Prepared,
@@ -191,14 +194,19 @@ impl Session {
             let advice = format!("compare datetime(column) with datetime({time})");
             return Err(Error::foreign(format!("{time} would be compared as text; {advice}")));
         }
-        if prepared.parameters.contains(&None) {
-            let types = self.with_probes(sql, |it| it.parameters(sql.parameters.len())).await?;
-            for (parameter, of) in prepared.parameters.iter_mut().zip(types) {
+        if prepared.parameters.iter().any(|it| it.is_none_or(|(_, input)| input.needs_context())) {
+            prepared.contexts =
+                self.with_probes(sql, |it| it.parameters(sql.parameters.len())).await?;
+            for (parameter, of) in prepared.parameters.iter_mut().zip(&prepared.contexts) {
                 *parameter = parameter.or(of.map(inferred));
             }
         }
-        // A parameter may lack its type because the statement is wrong, which is then the better error.
-        if is_reused || prepared.parameters.contains(&None) {
+        // A parameter may lack its type because the statement is wrong, which is then the better error. A
+        // result must have the same type before and after a driver begins to reuse its statement.
+        let computes = || {
+            (!sql.writes || sql.has_returning) && Inference::new(&sql.text).computes_on_columns()
+        };
+        if is_reused || prepared.parameters.contains(&None) || computes() {
             self.describe(prepared).await?;
         }
         Ok(())
@@ -219,7 +227,7 @@ impl Session {
                 if columns.iter().any(|it| it.decltype.is_none()) {
                     types = declared_or(
                         &columns,
-                        self.with_probes(sql, |it| it.results(columns.len())).await?,
+                        self.with_probes(sql, |it| it.results(&columns)).await?,
                     );
                 }
                 (columns, types)

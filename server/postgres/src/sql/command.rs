@@ -76,7 +76,9 @@ impl Sql {
             }
             _ => verb,
         };
-        let writes = kind != StatementKind::Query && tag != "SELECT";
+        let lists = || ["info", "list", "check"].iter().any(|it| tokens.word(1).ends_with(it));
+        let only_asks = tag == "PRAGMA" && (tokens.len() == 2 || lists());
+        let writes = kind != StatementKind::Query && tag != "SELECT" && !only_asks;
         let has_returning = writes && tokens.find(0..tokens.len(), &["returning"]).is_some();
         let reads_by_time = !writes && (0..tokens.len()).any(|at| tokens.is_time_with_t(at));
         let text = text.to_owned();
@@ -212,7 +214,6 @@ impl Command {
         let mode =
             |is_read_only| if is_read_only { BeginMode::ReadOnly } else { BeginMode::Deferred };
         let own = match (first.as_str(), kind) {
-            ("", _) => Some(Self::Empty),
             ("begin" | "start", _) if let Some(modes) = transaction_modes(tokens, 1) => {
                 Some(Self::Begin(modes.map(mode)))
             }

@@ -10,6 +10,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
+use quorate_sql::Column;
+
 use super::tokens::{Kind, Tokens};
 use crate::values::Type;
 
@@ -44,7 +46,7 @@ const FUNCTIONS: [(Type, &str); 4] = [
     (
         Type::Int8,
         "changes count dense_rank instr json_array_length json_valid last_insert_rowid length ntile octet_length \
-                  random rank row_number sign total_changes unicode unixepoch",
+                  random rank row_number sign total_changes unicode",
     ),
     (
         Type::Float8,
@@ -63,6 +65,12 @@ const ON_TEXT: &str =
     "json json_each json_extract json_tree json_valid lower ltrim replace rtrim trim upper";
 /// The functions that return one of their arguments.
 const CHOICES: &str = "coalesce ifnull max min nullif";
+/// The functions that take a time.
+const ON_TIME: &str = "date datetime julianday unixepoch";
+/// The columns of pragmas that have integers. They have no declared type, and cannot be cast.
+const PRAGMA_INTEGERS: &str = "application_id cid data_version defer_foreign_keys desc fkid foreign_keys freelist_count \
+    hidden id key ncol notnull page_count page_size partial pk query_only recursive_triggers rowid schema_version seq \
+    seqno strict unique user_version wr";
 
 fn is_listed(list: &str, name: &str) -> bool {
     list.split(' ').any(|it| it.eq_ignore_ascii_case(name))
@@ -283,12 +291,19 @@ impl<'s> Inference<'s> {
             {
                 Some(Type::Text)
             }
-            _ if tokens.is(first, "null") || self.has_doubtful_names || range.len() % 2 == 0 => {
+            _ if tokens.is(first, "null")
+                || self.has_doubtful_names
+                || range.len().is_multiple_of(2) =>
+            {
                 None
             }
             _ => {
                 let is_part = |at: usize| {
-                    if (at - first) % 2 == 0 { tokens.is_name(at) } else { tokens.is(at, ".") }
+                    if (at - first).is_multiple_of(2) {
+                        tokens.is_name(at)
+                    } else {
+                        tokens.is(at, ".")
+                    }
                 };
                 range.clone().all(is_part).then(|| self.column(range))?
             }
@@ -308,12 +323,15 @@ impl<'s> Inference<'s> {
         let arguments = tokens.split(inside, &[","]).into_iter();
         match FUNCTIONS.iter().find(|(_, names)| is_listed(names, word)) {
             Some((of, _)) => Some(*of),
+            None if is_listed("unixepoch", word) => {
+                Some(if arguments.len() > 1 { Type::Numeric } else { Type::Int8 })
+            }
             None if is_listed(CHOICES, word) => self.union(arguments, depth),
             None if is_listed("iif if", word) => self.union(arguments.skip(1), depth),
             None if is_listed("first_value lag last_value lead substr substring", word) => {
                 self.union(arguments.take(1), depth)
             }
-            None if is_listed("sum abs", word) => Some(
+            None if is_listed("abs ceil ceiling floor sum trunc", word) => Some(
                 self.union(arguments, depth)
                     .and_then(|it| it.union(Type::Int8))
                     .unwrap_or(Type::Numeric),
@@ -349,15 +367,34 @@ impl<'s> Inference<'s> {
         Some(items)
     }
 
-    /// The type of each of the statement's `count` result columns, by its syntax.
-    pub(crate) fn results(&self, count: usize) -> Vec<Option<Type>> {
+    /// The expressions of the statement's results.
+    fn result_list(&self) -> Vec<Range<usize>> {
         let (tokens, verb) = (&self.tokens, self.tokens.verb());
         let keyword = if tokens.is(verb, "select") {
             Some(verb)
         } else {
             tokens.find(0..tokens.len(), &["returning"])
         };
-        let items = keyword.and_then(|it| self.list(it)).unwrap_or_default();
+        keyword.and_then(|it| self.list(it)).unwrap_or_default()
+    }
+
+    /// Whether the type of a result, other than a plain column, needs a probe.
+    pub(crate) fn computes_on_columns(&self) -> bool {
+        let is_plain =
+            |it: &Range<usize>| it.len() == 1 || it.len() == 3 && self.tokens.is(it.start + 1, ".");
+        for item in self.result_list().into_iter().filter(|it| !is_plain(it)) {
+            self.expression(item, DEPTH_MAX);
+        }
+        !self.wanted.borrow().is_empty()
+    }
+
+    /// The type of each of the statement's result `columns`, by its syntax.
+    pub(crate) fn results(&self, columns: &[Column]) -> Vec<Option<Type>> {
+        let (tokens, items, count) = (&self.tokens, self.result_list(), columns.len());
+        if tokens.is(0, "pragma") {
+            let of = |it: &Column| is_listed(PRAGMA_INTEGERS, &it.name).then_some(Type::Int8);
+            return columns.iter().map(of).collect();
+        }
         // A star stands for any number of columns, so the others count from either end.
         let is_plain = |it: &&Range<usize>| !tokens.is(it.end - 1, "*");
         let type_of = |it: &Range<usize>| self.expression(it.clone(), DEPTH_MAX);
@@ -410,12 +447,30 @@ impl<'s> Inference<'s> {
         types.first().copied()?
     }
 
+    /// The type of a value that is compared with `operand`. SQLite's functions return times as text, but a
+    /// driver's own text for a time would not be in their form.
+    fn compared(&self, operand: Range<usize>) -> Option<Type> {
+        let (tokens, name) = (&self.tokens, operand.start);
+        let of = self.expression(operand.clone(), DEPTH_MAX)?;
+        let calls = |function| {
+            tokens.has(name, function) && tokens.all[name + 1].partner + 1 == operand.end
+        };
+        Some(if calls("date (") {
+            Type::Date
+        } else if calls("datetime (") {
+            let argument = self.expression(tokens.inside(Some(name + 1)), DEPTH_MAX);
+            argument.filter(|it| *it == Type::Timestamp).unwrap_or(Type::Timestamptz)
+        } else {
+            of
+        })
+    }
+
     /// The type that the surroundings of the parameter at `at` give it.
     fn context(&self, at: usize) -> Option<Type> {
         let (tokens, token) = (&self.tokens, &self.tokens.all[at]);
         let (before, after) = (at.checked_sub(1)?, at + 1);
         let touches = |words: &[&str]| tokens.is_any(before, words) || tokens.is_any(after, words);
-        let type_of = |range| self.expression(range, DEPTH_MAX);
+        let type_of = |range| self.compared(range);
         if touches(&["||"]) {
             return Some(Type::Text);
         } else if touches(&["->", "->>"]) {
@@ -465,6 +520,7 @@ impl<'s> Inference<'s> {
             }
             _ if inserts && is_row => self.inserted(token.place, tokens.all[closer - 1].place + 1),
             word if is_listed(ON_TEXT, word) => Some(Type::Text),
+            word if is_listed(ON_TIME, word) && closer - opener == 2 => Some(Type::Timestamptz),
             word if is_listed(CHOICES, word) && closer - opener < DEPTH_MAX => {
                 self.call(name, DEPTH_MAX)
             }
@@ -472,7 +528,7 @@ impl<'s> Inference<'s> {
         }
     }
 
-    /// The first string that is compared with a column of times, but has a `T` where those have a space.
+    /// The first string that is compared with times, but has a `T` where those have a space.
     pub(crate) fn misordered_time(&self) -> Option<&'s str> {
         let tokens = &self.tokens;
         let is_compared = |at: &usize| !tokens.is_any(at.wrapping_sub(1), &["(", ","]);

@@ -31,6 +31,10 @@ fn infer(sql: &str, work: impl Fn(&Inference<'_>) -> Vec<Option<Type>>) -> Strin
     }
 }
 
+fn columns(count: usize) -> Vec<quorate_sql::Column> {
+    table(&vec![("c", ""); count], Vec::new()).columns
+}
+
 #[test]
 fn parameter_has_a_type_only_if_the_statement_tells_it() {
     for (sql, expected) in [
@@ -53,6 +57,11 @@ fn parameter_has_a_type_only_if_the_statement_tells_it() {
         ),
         ("SELECT CAST($1 AS REAL), $2 || 'x', $3, coalesce($4, i) FROM t", "float8 text ? int8"),
         ("SELECT * FROM t WHERE $1 IS NULL OR s = $1 OR i = $2 OR s = $2", "text ?"),
+        (
+            "SELECT date($1) FROM t WHERE datetime(s) > $2 AND date(s) = $3",
+            "timestamptz timestamptz date",
+        ),
+        ("SELECT (i + $1) / 2 FROM t WHERE i = $2", "? int8"),
         ("SELECT (SELECT 1 FROM other WHERE s = $1) FROM t", "text"),
         ("SELECT (SELECT count(*) AS s FROM other HAVING s > $1) FROM t", "?"),
         ("SELECT * FROM t, (SELECT 1 UNION SELECT 'a') WHERE i = $1", "?"),
@@ -81,7 +90,11 @@ fn result_has_the_type_of_its_expression() {
         ("SELECT 1, *, 'a' FROM t", "int8 ? ? text"),
         ("WITH c AS (SELECT 1) UPDATE t SET i = 1 RETURNING i + 1, CAST(i AS TEXT)", "int8 text"),
     ] {
-        assert_eq!(infer(sql, |it| it.results(expected.split(' ').count())), expected, "{sql}");
+        assert_eq!(
+            infer(sql, |it| it.results(&columns(expected.split(' ').count()))),
+            expected,
+            "{sql}"
+        );
     }
 }
 
@@ -131,6 +144,26 @@ fn dialect_that_sqlite_would_misread_is_refused() {
     }
 }
 
+#[test]
+fn body_of_a_split_trigger_never_runs_by_itself() {
+    const START: &str = "CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT CASE WHEN 1 THEN 2 END;";
+    let mut trigger = SplitTrigger::default();
+    for part in [START, "DELETE FROM t -- a comment"] {
+        assert_eq!(trigger.join(part), Ok(None));
+    }
+    let whole = trigger.join("END;").unwrap().unwrap();
+    assert_eq!(whole.replace('\n', ""), format!("{START}DELETE FROM t -- a comment;END;"));
+
+    for last in ["END", "ROLLBACK"] {
+        assert_eq!(trigger.join(START), Ok(None));
+        assert!(trigger.check_finished().is_err());
+        trigger.fail();
+        assert!(trigger.join("DELETE FROM t").is_err());
+        assert_eq!(trigger.join(last).is_err(), last == "END");
+        assert_eq!(trigger.join("DELETE FROM t"), Ok(Some("DELETE FROM t".into())));
+    }
+}
+
 const WORDS: &str = "select insert into update set delete from where values with as on conflict returning union case when then else end \
     ( ( ) ) , . * + = is not in between and cast coalesce sum over t i $1 $2 1 1e x 'a' E' :: copy to stdin stdout show begin";
 
@@ -143,7 +176,7 @@ proptest! {
             if let Ok(Command::Sql(sql)) = Command::parse(&text) {
                 let count = sql.parameters.len();
                 prop_assert_eq!(infer(&text, |it| it.parameters(count)).split_whitespace().count(), count);
-                infer(&text, |it| it.results(2));
+                infer(&text, |it| it.results(&columns(2)));
             }
         }
     }

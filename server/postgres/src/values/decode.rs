@@ -69,6 +69,36 @@ impl Input {
         if is_binary { self.binary(bytes) } else { self.text(text_of(bytes)?) }
     }
 
+    /// Whether [`Self::decode_for`] depends on its context.
+    pub(crate) fn needs_context(self) -> bool {
+        matches!(self.of, Type::Numeric | Type::Date | Type::Timestamp | Type::Timestamptz)
+    }
+
+    /// Reads a value that is stored as, or compared with, one of the type `context`.
+    pub(crate) fn decode_for(
+        self,
+        context: Option<Type>,
+        bytes: &[u8],
+        is_binary: bool,
+    ) -> Result<Value, Error> {
+        const MIDNIGHT: &str = " 00:00:00";
+        if (self.of, context) == (Type::Numeric, Some(Type::Text)) {
+            // Text keeps all digits.
+            let text =
+                if is_binary { numeric::to_text(bytes) } else { Some(text_of(bytes)?.to_owned()) };
+            return text.map_or_else(|| self.binary(bytes), |it| Ok(Value::Text(it)));
+        }
+        Ok(match (self.decode(bytes, is_binary)?, self.of, context) {
+            (Value::Text(day), Type::Date, Some(Type::Timestamp | Type::Timestamptz)) => {
+                Value::Text(day + MIDNIGHT)
+            }
+            (Value::Text(time), Type::Timestamp | Type::Timestamptz, Some(Type::Date)) => {
+                Value::Text(time.trim_end_matches(MIDNIGHT).to_owned())
+            }
+            (value, ..) => value,
+        })
+    }
+
     pub(crate) fn text(self, text: &str) -> Result<Value, Error> {
         let error = |code, problem: &str| {
             let shown = &text[..text.floor_char_boundary(60)];

@@ -32,9 +32,11 @@ pub(crate) fn encode(
             Value::Blob(_) => ("a BLOB", "BLOB"),
         };
         let name = of.name();
+        // The other values may be text, which a cast to a number would lose.
+        let other = if of == Type::Text && cast != "BLOB" { " or AS TEXT" } else { "" };
         let message = format!(
             "column {column:?} has {found}, which does not fit its type {name}; give it a type for all \
-             of its values, as in CAST({column} AS {cast})"
+             of its values, as in CAST({column} AS {cast}){other}"
         );
         Error::new(Code::TYPE_MISMATCH, message)
     })

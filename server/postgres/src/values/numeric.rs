@@ -31,21 +31,25 @@ pub(super) fn exact(text: &str, real: f64) -> Option<Value> {
 pub(super) fn to_text(mut bytes: &[u8]) -> Option<String> {
     let (count, weight) = (bytes.try_get_u16().ok()?, i32::from(bytes.try_get_i16().ok()?));
     let (sign, scale) = (bytes.try_get_u16().ok()?, bytes.try_get_u16().ok()?);
-    let mut text = match sign {
-        0 => "0".to_owned(),
-        NEGATIVE => "-0".to_owned(),
+    let sign = match sign {
+        0 => "",
+        NEGATIVE => "-",
         INFINITY => return Some("Infinity".to_owned()),
         NEGATIVE_INFINITY => return Some("-Infinity".to_owned()),
         _ => return Some("NaN".to_owned()),
     };
+    // One group before the point, even if the first of the number comes after it.
+    let mut digits = "0000".repeat(usize::try_from(-weight).unwrap_or(0));
     for _ in 0..count {
-        text += &format!("{:04}", bytes.try_get_u16().ok().filter(|it| *it < 10_000)?);
+        digits += &format!("{:04}", bytes.try_get_u16().ok().filter(|it| *it < 10_000)?);
     }
-    let exponent = 4 * (weight + 1 - i32::from(count));
-    bytes.is_empty().then(|| match usize::try_from(exponent) {
-        Ok(zeros) if scale == 0 => text + &"0".repeat(zeros),
-        _ => format!("{text}e{exponent}"),
-    })
+    let point = 4 * (usize::try_from(weight).unwrap_or(0) + 1);
+    let length = (point + usize::from(scale)).max(digits.trim_end_matches('0').len());
+    digits += &"0".repeat(length.saturating_sub(digits.len()));
+    let start = digits[..point - 1].find(|it| it != '0').unwrap_or(point - 1);
+    let (whole, fraction) = (&digits[start..point], &digits[point..length]);
+    let separator = if fraction.is_empty() { "" } else { "." };
+    bytes.is_empty().then(|| format!("{sign}{whole}{separator}{fraction}"))
 }
 
 /// Writes `text`, which is a number without an exponent or an infinity, in the binary format.

@@ -69,7 +69,7 @@ fn value_that_a_type_would_change_does_not_fit() {
 #[test]
 fn times_are_stored_as_sqlite_writes_them() {
     for (of, is_inferred, sent, stored) in [
-        (Type::Timestamp, false, "2026-12-31T23:00:00.500", "2026-12-31 23:00:00.5"),
+        (Type::Timestamp, false, "2026-12-31T23:00:00.5", "2026-12-31 23:00:00.500"),
         (Type::Timestamp, true, "2026-12-31 23:00:00-05", "2026-12-31 23:00:00"),
         (Type::Timestamptz, true, "2026-12-31 23:00:00-05:30", "2027-01-01 04:30:00"),
         (Type::Timestamptz, true, "2026-12-31T23:00:00.000Z", "2026-12-31 23:00:00"),

@@ -68,10 +68,16 @@ impl Moment {
     /// The stored form, without the offset.
     pub(super) fn text(self, of: Type) -> String {
         let format = match of {
-            Type::Date => "%Y-%m-%d",
-            Type::Time => "%H:%M:%S%.f",
-            _ => "%Y-%m-%d %H:%M:%S%.f",
+            Type::Date => return self.local.strftime("%Y-%m-%d").to_string(),
+            Type::Time => "%H:%M:%S",
+            _ => "%Y-%m-%d %H:%M:%S",
         };
-        self.local.strftime(format).to_string()
+        // SQLite writes three digits.
+        let fraction = format!(".{:09}", self.local.subsec_nanosecond());
+        format!(
+            "{}{}",
+            self.local.strftime(format),
+            fraction.trim_end_matches("000").trim_end_matches('.')
+        )
     }
 }

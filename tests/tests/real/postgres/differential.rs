@@ -203,7 +203,7 @@ fn is_same(ours: &Value, plain: &Value) -> bool {
     match (ours, plain) {
         (Value::Integer(integer), Value::Real(real)) => *integer as f64 == *real,
         (Value::Real(real), Value::Integer(integer)) => {
-            real.fract() == 0.0 && *real as i128 == i128::from(*integer)
+            format!("{real:.1}") == format!("{integer}.0")
         }
         _ => ours == plain,
     }

@@ -8,7 +8,7 @@ use super::differential::{answers, compare};
 use super::{PROXY_PORT, Site};
 
 /// Statements, and how their answers begin. The format is that of [`super::differential`].
-const COMMON: [(&str, &str); 22] = [
+const COMMON: [(&str, &str); 25] = [
     ("DROP TABLE IF EXISTS c", "ok"),
     (
         "CREATE TABLE c (id INTEGER PRIMARY KEY, s TEXT NOT NULL UNIQUE, r REAL CHECK (r > 0), p INT REFERENCES c)",
@@ -35,6 +35,12 @@ const COMMON: [(&str, &str); 22] = [
     ("ROLLBACK TO s", "ok"),
     ("COMMIT", "ok"),
     ("SELECT group_concat(s, '') FROM c", "ok\ts6162"),
+    ("CREATE TRIGGER g AFTER INSERT ON c BEGIN SELECT 1; DELETE FROM c WHERE id = 1; END", "ok"),
+    (
+        "SELECT count(*), (SELECT name FROM sqlite_schema WHERE type = 'trigger') FROM c",
+        "ok\ti2\ts67",
+    ),
+    ("PRAGMA user_version", "ok\ti0"),
 ];
 
 fn check_driver(site: &Site, program: &str) {

@@ -64,12 +64,13 @@ public class Driver {
         var at = OffsetDateTime.parse("2027-01-01T01:30:00.0005Z");
         Object[] row = {at, LocalDate.of(2026, 2, 28), new UUID(0, 7), new BigDecimal("19.99"), true};
         try (var insert = connection.prepareStatement("INSERT INTO x (at, day, key, price, flag) VALUES (?, ?, ?, ?, ?)");
-                var select = connection.prepareStatement("SELECT at, day, key, price, flag FROM x WHERE at = ?")) {
+                var select = connection.prepareStatement("SELECT at, day, key, price, flag FROM x WHERE at = ? AND datetime(at) = ?")) {
             for (int index = 0; index < row.length; index++) insert.setObject(index + 1, row[index]);
             check(insert.executeUpdate() == 1, "the count");
             // From the sixth time on, the driver asks for the binary formats.
             for (int round = 0; round < 8; round++) {
                 select.setTimestamp(1, Timestamp.from(at.toInstant()));
+                select.setTimestamp(2, Timestamp.from(at.withNano(0).toInstant()));
                 var rows = select.executeQuery();
                 check(rows.next(), "the row");
                 for (int index = 0; index < row.length; index++) {

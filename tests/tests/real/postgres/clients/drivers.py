@@ -72,8 +72,17 @@ class Psycopg:
         cursor.execute(f"INSERT INTO x ({COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s)", ROW)
         for binary in False, True:
             assert fetch(cursor, f"SELECT {COLUMNS} FROM x WHERE at = %s", [MOMENT.astimezone(UTC)], binary=binary) == [ROW]
-        assert fetch(cursor, "SELECT CAST(at AS TEXT) FROM x") == [("2027-01-01 01:30:00.0005",)]
+        assert fetch(cursor, "SELECT CAST(at AS TEXT) FROM x") == [("2027-01-01 01:30:00.000500",)]
         fails("22003", cursor.execute, "UPDATE x SET price = %s", [Decimal("0.12345678901234567890")])
+        for mark in "%t", "%b":
+            cursor.execute(f"UPDATE x SET s = {mark}, at = {mark}", [Decimal("0.000010"), ROW[1]])
+            midnight = datetime(2026, 2, 28, tzinfo=UTC)
+            found = fetch(cursor, f"SELECT s, CAST(at AS TEXT) FROM x WHERE day >= {mark}", [midnight])
+            assert found == [("0.000010", "2026-02-28 00:00:00")], found
+        for prepare in False, True:
+            [row] = fetch(cursor, "SELECT max(at), sum(id), id + 1 FROM x", prepare=prepare)
+            assert [type(it) for it in row] == [datetime, int, int], row
+        cursor.execute("UPDATE x SET s = NULL")
 
         fails("23505", cursor.executemany, "INSERT INTO x (s) VALUES (%s)", [[str(it % 30)] for it in range(31)])
         with connection.transaction():

@@ -20,7 +20,7 @@ for foreign in '\dt' '\d p' 'SELECT now()' 'SELECT id::text FROM p' 'LISTEN a' '
     fails "$foreign" "SQLite's SQL"
 done
 
-printf 'id,s,r,b\r\n2,"a,""b""\nc",1e3,\\x41\r\n3,"",,\r\n4,,0.5,' >in.csv
+printf '\xef\xbb\xbf"id",s,r,b\r\n2,"a,""b""\nc",1e3,\\x41\r\n3,"",,\r\n4,,0.5,' >in.csv
 is '\copy p FROM in.csv CSV HEADER' 'COPY 3'
 is '\copy (SELECT * FROM p WHERE id > 1) TO STDOUT CSV' $'2,"a,""b""\nc",1000.0,\\x41\n3,"",,\n4,,0.5,'
 for format in text csv binary; do
@@ -37,3 +37,10 @@ fails '\copy p (s) FROM in.csv CSV' 'does not have 1 fields'
 printf '9,\xe9,,\n' >latin.csv
 fails '\copy p FROM latin.csv CSV' UTF-8
 is 'SELECT count(*) FROM p' 4
+
+# psql sends each line by itself.
+printf '%s\n' 'CREATE TRIGGER g AFTER INSERT ON p BEGIN' 'SELECT 1;' 'DELETE FROM p;' 'END;' >trigger.sql
+if PGAPPNAME=program psql --file trigger.sql 2>&1 | grep -v ERROR; then exit 1; fi
+sql --file trigger.sql
+is 'SELECT count(*) FROM p' 4
+is 'INSERT INTO p DEFAULT VALUES; SELECT count(*) FROM p' $'INSERT 0 1\n0'
