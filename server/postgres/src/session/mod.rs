@@ -117,6 +117,8 @@ impl Session {
             self.portals.clear();
         }
         self.wire.put(&ReadyForQuery::new(self.block.status()))?;
+        // Other connections run first, so that the answers leave in a burst and their clients wake less often.
+        tokio::task::yield_now().await;
         self.wire.flush().await
     }
 
