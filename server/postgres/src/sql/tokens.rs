@@ -106,6 +106,7 @@ impl<'s> Tokens<'s> {
                 (tokens.all[at].partner, tokens.all[at].parent) =
                     (opener, tokens.all[opener].parent);
                 place = tokens.all[opener].place;
+                tokens.all[at].place = place;
             } else if tokens.is_any(at, &["(", "case"]) {
                 open.push(at);
                 place = 0;
