@@ -43,7 +43,8 @@ fn each_crate_depends_only_on_the_layers_below_it() {
     let pure = Vec::from_iter(core.keys().map(String::as_str));
     let below_server = Vec::from_iter(core.keys().chain(io.keys()).map(String::as_str));
     core.values().for_each(|directory| check(directory, &pure));
-    io.values().for_each(|directory| check(directory, &below_server));
+    // The fuzz targets are tests, also of the server's parsers.
+    io.values().filter(|it| *it != "io/fuzz").for_each(|it| check(it, &below_server));
     for (directory, below) in [
         ("sim/plan", &[][..]),
         ("sim/checks", &["sim-plan"]),
