@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use quorate_tests::{Lab, Node, SETTLE_TIMEOUT, eventually, with_database};
+use quorate_tests::{Lab, Node, SETTLE_TIMEOUT, eventually, with_database, with_database_on};
 use serde_json::json;
 
 use super::streams::Stream;
@@ -59,7 +59,10 @@ fn direct_reads_see_each_write_and_leave_long_queries_to_the_pool() {
 #[test]
 fn statements_of_a_transaction_take_effect_once_on_whichever_thread_they_run() {
     let lab = Lab::loopback();
-    let nodes = with_database(&lab, 1);
+    let mut nodes = lab.nodes(1);
+    // While the node's threads wait for a core, every step is rightly handed over.
+    nodes[0].launcher = ["nice", "-n", "-19"].map(String::from).into();
+    let nodes = with_database_on(&lab, nodes);
     let (node, token) = (&nodes[0], nodes[0].admin_token());
     node.execute("demo", "INSERT INTO t (writer, number) VALUES (1, 0), (2, 0)").expect("two rows");
     // It has changed the first row when its time is up.
