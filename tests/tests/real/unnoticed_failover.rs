@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_client::{Client, Error, ReadConsistency};
@@ -110,6 +111,9 @@ async fn check_transfers(client: Client, writers: BTreeMap<i64, i64>) {
 
 /// Runs the writers while `disrupt` is called for each round, and prints the pauses of their commits.
 fn run_transfers_during(endpoint: Endpoint, disrupt: impl Fn(&Lab, &mut [Node], usize)) {
+    // Several of these at once can slow a transaction beyond the time for which a plain `BEGIN` keeps its lock.
+    static RUNNING: Mutex<()> = Mutex::new(());
+    let _turn = RUNNING.lock();
     let rounds = std::env::var("FAILOVER_ROUNDS").map_or(3, |it| it.parse().expect("a number"));
     let lab = Lab::bridged(4);
     let node = |host| {
