@@ -120,7 +120,7 @@ pub fn application(language: Language, path: &str, to: &Path) {
 
 fn pip(dir: &Path) {
     run(Command::new("python3").args(["-m", "venv", "venv"]).current_dir(dir));
-    let args = ["install", "--quiet", "--no-deps", "--require-hashes"];
+    let args = ["install", "--quiet", "--no-compile", "--no-deps", "--require-hashes"];
     let mut pip = Command::new(dir.join("venv/bin/pip"));
     run(pip.args(args).args(["--requirement", "requirements.txt"]).current_dir(dir));
 }
