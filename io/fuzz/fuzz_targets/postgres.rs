@@ -75,8 +75,10 @@ impl Backend for Agreeable {
             rows: vec![vec![Value::Integer(1)]; 3],
             ..Rows::default()
         };
-        let (rows, at) =
-            (statements.iter().map(|it| result(it.sql.len())).collect(), Position::ZERO);
+        let (rows, at) = (
+            statements.statements().iter().map(|it| result(it.sql.len())).collect(),
+            Position::ZERO,
+        );
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
         let transaction =
             TransactionId { shard, home: Home::Owner(at), number: 1, user: UserId::ADMIN_TOKEN };
