@@ -197,7 +197,7 @@ impl Command {
         }
     }
 
-    /// `text` is one [rewritten](super::rewrite) statement, without its semicolon.
+    /// `text` is one [rewritten](super::rewrite()) statement, without its semicolon.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         if text.len() > TOKENS_MAX
             && lexer::Tokens(text).filter(|it| *it != lexer::Token::Space).nth(TOKENS_MAX).is_some()
