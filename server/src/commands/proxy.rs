@@ -45,10 +45,10 @@ token only on its node's host.
 On SIGTERM or SIGINT (Ctrl-C), /readyz fails at once. After --shutdown-delay the port closes, and
 in-flight requests get up to 15 seconds to finish.")]
 pub(crate) struct ProxyArgs {
-    /// Listen address: HOST:PORT with an IP address, a name or an interface, or :PORT for all addresses
+    /// Listen address: HOST:PORT with an IP address, a name or an interface; :PORT for all addresses; or PORT for 127.0.0.1
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
     listen: ListenAddress,
-    /// Listen address for PostgreSQL's drivers, in the forms of --listen or as PORT for 127.0.0.1. They send SQLite's SQL, and a
+    /// Listen address for PostgreSQL's drivers, in the forms of --listen. They send SQLite's SQL, and a
     /// token as their password [default: off]
     #[arg(long, env = "QUORATE_POSTGRES", value_name = "ADDR")]
     postgres: Option<Listen>,

@@ -54,6 +54,9 @@ impl FromStr for ListenAddress {
         if let Ok(address) = text.parse::<SocketAddr>() {
             return Ok(address.into());
         }
+        if let Ok(port) = text.parse() {
+            return Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into());
+        }
         let parts = text.split_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
         let (host, port) = parts.ok_or(
             "expected HOST:PORT, where HOST is an IPv4 address, [an IPv6 address], a name, an \
@@ -135,6 +138,7 @@ mod tests {
     fn host_may_be_a_name_or_empty() {
         let first = |text: &str| text.parse::<ListenAddress>().map(|address| address.first);
         assert_eq!(first("localhost:80"), first("127.0.0.1:80"));
+        assert_eq!(first("80"), first("127.0.0.1:80"));
         assert_eq!(first(":80"), first("[::]:80"));
         assert!(first(":80").is_ok_and(|address| address.ip().is_unspecified()));
         for invalid in ["::1:80", "localhost:http", ":", ":65536"] {
