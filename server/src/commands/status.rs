@@ -12,7 +12,7 @@ use quorate_service::escape::shell_quote;
 use crate::api_client::Client;
 use crate::args::Target;
 use crate::exit::Failure;
-use crate::output::status::{Screen, render, servers};
+use crate::output::status::{Parts, Screen, render, servers};
 use crate::output::{print, print_json};
 
 /// ANSI sequence that clears the screen and moves the cursor to the top.
@@ -34,6 +34,9 @@ Examples:
   quorate status --db shop --latency      one database, plus replication latency
   quorate status --all --json
 
+The first line says whether everything works (OK), or else what to do first (WAIT, WARNING or
+CRITICAL). Each line that begins with `!` is a problem, with its next step.
+
 With --db, --latency or --messages, the node queries all servers and waits up to two seconds.
 Servers that do not respond are listed, and their values are shown as `?`.")]
 pub(crate) struct Status {
@@ -53,7 +56,10 @@ pub(crate) struct Status {
     /// Show traffic between servers by message kind, including queued and dropped messages
     #[arg(long)]
     messages: bool,
-    /// Show all sections
+    /// Also show ids, the Raft term and log positions
+    #[arg(long)]
+    verbose: bool,
+    /// Show all sections, and what --verbose does
     #[arg(long)]
     all: bool,
     /// Print JSON
@@ -122,7 +128,11 @@ pub(crate) fn run(args: &Status) -> Result<(), Failure> {
 /// Runs `quorate server list`, which prints only the servers of the status.
 pub(super) fn list_servers(target: &Target, json: bool) -> Result<(), Failure> {
     let view: StatusView = Client::find(target)?.get("/status")?;
-    if json { print_json(&view.servers) } else { print(&(servers(&view, false).trim_fmt() + "\n")) }
+    if json {
+        print_json(&view.servers)
+    } else {
+        print(&(servers(&view, true, false).trim_fmt() + "\n"))
+    }
 }
 
 /// Polls `/readyz`. After `timeout`, returns the last reason why the node was not ready.
@@ -161,7 +171,11 @@ fn show(view: &StatusView, args: &Status, watching: bool) -> Result<(), Failure>
         let directory = shell_quote(&args.target.data_dir());
         view.conditions.iter_mut().for_each(|c| c.set_data_dir(&view.name, &directory));
     }
-    let text = render(&view, args.shows_servers(), screen);
+    let text = render(
+        &view,
+        Parts { servers: args.shows_servers(), internals: args.verbose || args.all },
+        screen,
+    );
     if watching {
         clear();
     }

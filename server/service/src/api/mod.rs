@@ -13,6 +13,7 @@ pub mod node_info;
 pub mod problems;
 pub mod settings;
 pub mod sql;
+pub mod summary;
 pub mod timelines;
 pub mod usage;
 pub mod users;

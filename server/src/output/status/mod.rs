@@ -11,6 +11,7 @@ use std::fmt::Write;
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use quorate_node::configuration::{Registration, Role};
 use quorate_service::api::problems::all_problems;
+use quorate_service::api::summary::Summary;
 use quorate_service::api::view::{LogView, ServerHealth, ServerView, StatusView};
 
 pub(crate) use self::sections::Screen;
@@ -18,12 +19,20 @@ pub(crate) use self::sections::Screen;
 /// The header names at most this many databases.
 const DATABASES_NAMED: usize = 20;
 
+/// The optional parts of the text.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Parts {
+    pub(crate) servers: bool,
+    /// Ids, terms and log positions, which only diagnosis needs.
+    pub(crate) internals: bool,
+}
+
 /// Renders the full status, including any cluster statistics in `view`.
-pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> String {
-    let mut text = String::new();
-    write_summary(&mut text, view);
-    if with_servers && !view.servers.is_empty() {
-        let _ = write!(text, "\n{}\n", servers(view, screen.colors).trim_fmt());
+pub(crate) fn render(view: &StatusView, parts: Parts, screen: Screen) -> String {
+    let mut text = format!("{}\n\n", Summary::of(view));
+    write_header(&mut text, view, parts.internals);
+    if parts.servers && !view.servers.is_empty() {
+        let _ = write!(text, "\n{}\n", servers(view, parts.internals, screen.colors).trim_fmt());
     }
     sections::shards(&mut text, view, screen);
     sections::latency(&mut text, view, screen);
@@ -38,17 +47,15 @@ pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> S
     text
 }
 
-fn write_summary(text: &mut String, view: &StatusView) {
-    let cluster = match &view.cluster {
-        Some(cluster) => format!("cluster {}", short(cluster)),
-        None => "not in a cluster yet".to_owned(),
-    };
+fn write_header(text: &mut String, view: &StatusView, with_internals: bool) {
     let StatusView { group, version, name, state, log: LogView { term, last, commit }, .. } = view;
-    let (quorum, node) = (quorum(view), short(&view.node));
-    let _ = writeln!(text, "{cluster}  group {group}  configuration {version}  quorum {quorum}");
-    let start = view.start.map_or_else(String::new, |n| format!(", incarnation {n}"));
-    let _ =
-        writeln!(text, "node {name} ({node}), {state}{start}, log {commit}/{last} in term {term}");
+    let _ = writeln!(text, "node {name} ({state}), group {group}, quorum {}", quorum(view));
+    if with_internals {
+        let (cluster, node) = (view.cluster.as_deref().map_or("none", short), short(&view.node));
+        let start = view.start.map_or_else(String::new, |n| format!(", incarnation {n}"));
+        let _ = writeln!(text, "cluster {cluster}, configuration {version}");
+        let _ = writeln!(text, "node id {node}{start}, log {commit}/{last} in term {term}");
+    }
     if !view.databases.is_empty() {
         let (named, others) = view.databases.split_at(view.databases.len().min(DATABASES_NAMED));
         let more = match others.len() {
@@ -93,28 +100,32 @@ fn quorum(view: &StatusView) -> String {
     text
 }
 
-pub(crate) fn servers(view: &StatusView, colors: bool) -> Table {
+/// A column's title, whether it is shown, and its cell for a server.
+type Column<'a> = (&'a str, bool, &'a dyn Fn(&ServerView) -> Cell);
+
+pub(crate) fn servers(view: &StatusView, with_internals: bool, colors: bool) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     if !colors {
         table.force_no_tty();
     }
-    let columns =
-        ["SERVER", "ID", "ROLE", "REGISTRATION", "STATUS", "NODE ADDRESS", "HTTP", "LAST SEEN", ""];
-    table.set_header(columns.map(|c| bold(c, colors)));
+    let has_dynamic = view.servers.iter().any(|it| it.registration == Registration::Dynamic);
+    let columns: [Column<'_>; 9] = [
+        ("SERVER", true, &|it| Cell::new(&it.name)),
+        ("ID", with_internals, &|it| Cell::new(short(&it.id))),
+        ("ROLE", true, &|it| Cell::new(role(it))),
+        ("REGISTRATION", with_internals || has_dynamic, &|it| Cell::new(registration(it))),
+        ("STATUS", true, &|it| status(it, colors)),
+        ("NODE ADDRESS", true, &|it| Cell::new(it.address)),
+        ("HTTP", true, &|it| it.http.map_or_else(|| Cell::new("-"), Cell::new)),
+        ("LAST SEEN", true, &|it| Cell::new(last_seen(it))),
+        // With an odd number of voters, the tie-breaker decides nothing.
+        ("", true, &|it| Cell::new(marks(it, with_internals || view.quorum.tie_breaker_counts))),
+    ];
+    let columns = Vec::from_iter(columns.iter().filter(|(_, is_shown, _)| *is_shown));
+    table.set_header(columns.iter().map(|(title, ..)| bold(title, colors)));
     for server in &view.servers {
-        let http = server.http.map_or_else(|| "-".to_owned(), |a| a.to_string());
-        table.add_row(vec![
-            Cell::new(&server.name),
-            Cell::new(short(&server.id)),
-            Cell::new(role(server)),
-            Cell::new(registration(server)),
-            status(server, colors),
-            Cell::new(server.address),
-            Cell::new(http),
-            Cell::new(last_seen(server)),
-            Cell::new(marks(server)),
-        ]);
+        table.add_row(columns.iter().map(|(.., cell)| cell(server)));
     }
     table
 }
@@ -163,9 +174,11 @@ fn last_seen(server: &ServerView) -> String {
     }
 }
 
-fn marks(server: &ServerView) -> String {
-    let marks =
-        [server.coordinator.then_some("coordinator"), server.tie_breaker.then_some("tie-breaker")];
+fn marks(server: &ServerView, with_tie_breaker: bool) -> String {
+    let marks = [
+        server.coordinator.then_some("coordinator"),
+        (with_tie_breaker && server.tie_breaker).then_some("tie-breaker"),
+    ];
     let zone = server.zone.as_ref().map(|zone| format!("zone {zone}"));
     let arriving = (server.arriving > 0).then(|| format!("{} arriving", server.arriving));
     let draining = server.draining.map(|left| match left {

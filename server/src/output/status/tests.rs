@@ -9,6 +9,7 @@ use quorate_service::api::view::QuorumView;
 
 use super::*;
 
+const PLAIN: Parts = Parts { servers: true, internals: false };
 const PIPE: Screen = Screen { width: None, colors: false };
 
 pub(super) fn server(name: &str, port: u16, status: ServerHealth) -> ServerView {
@@ -81,12 +82,83 @@ pub(super) fn view() -> StatusView {
 
 #[test]
 fn each_server_has_one_line_with_its_marks() {
-    let text = render(&view(), true, PIPE);
+    let text = render(&view(), Parts { internals: true, ..PLAIN }, PIPE);
     let line = |name: &str| text.lines().find(|l| l.trim_start().starts_with(name)).unwrap();
     assert!(line("db1").contains("coordinator") && line("db1").contains("(self)"));
     assert!(line("db2").contains("tie-breaker") && line("db2").contains("42 ms ago"));
     assert!(line("db3").contains("AWAY") && line("db3").contains("never"));
     assert!(!text.contains('\u{1b}'), "no escape sequences where there is no terminal");
+}
+
+#[test]
+fn internals_appear_only_on_request() {
+    let [plain, verbose] =
+        [false, true].map(|internals| render(&view(), Parts { internals, ..PLAIN }, PIPE));
+    for word in ["incarnation 1", "in term 2", "configuration 5", "00002434", "tie-breaker"] {
+        assert!(verbose.contains(word) && !plain.contains(word), "{word} in\n{plain}\n{verbose}");
+    }
+}
+
+#[test]
+fn first_line_says_whether_everything_works_and_what_to_do_first() {
+    let mut healthy = view();
+    healthy.servers.pop();
+    let line = |view: &StatusView, conditions: &[&Condition]| {
+        let conditions = conditions.iter().map(|it| it.report()).collect();
+        render(&StatusView { conditions, ..view.clone() }, PLAIN, PIPE)
+            .lines()
+            .next()
+            .unwrap()
+            .to_owned()
+    };
+    let of_shard = |database: &str, cause| Condition {
+        subject: Subject::Shard(ShardName {
+            database: database.to_owned(),
+            shard: "main".to_owned(),
+        }),
+        cause,
+    };
+    let of_server = |cause| Condition { subject: Subject::Server("db3".to_owned()), cause };
+    let away = of_server(Cause::ServerAway { is_removable: false });
+    let full = of_server(Cause::DiskFull { free: 0, missing: 1024 });
+    let [shop, blog] = ["shop", "blog"]
+        .map(|it| of_shard(it, Cause::ShardUnserved { servers: vec!["db3".into()] }));
+    let awaited = of_shard("new", Cause::ServersAwaited { servers: vec!["db4".into()] });
+
+    assert_eq!(line(&healthy, &[]), "OK: everything works.");
+    assert_eq!(line(&healthy, &[&awaited]), "OK: everything works.");
+    assert_eq!(line(&view(), &[]), "WAIT: db3 does not respond.");
+    assert!(
+        line(&healthy, &[&awaited, &of_shard("new", Cause::ShardStarting)])
+            .starts_with("WAIT: new/main is")
+    );
+    assert!(
+        line(&StatusView { state: State::Discovering, ..healthy.clone() }, &[]).starts_with("WAIT")
+    );
+    assert_eq!(
+        line(&view(), &[&away]),
+        "WARNING: no database is down, but db3 is down, and still counts towards the quorum. Start it."
+    );
+    assert_eq!(
+        line(&view(), &[&shop, &away]),
+        "CRITICAL: shop/main: all servers with a copy are down: db3. Start db3."
+    );
+    assert!(
+        line(&view(), &[&full, &shop])
+            .starts_with("CRITICAL: writes to shop fail; the disk of db3")
+    );
+    assert!(
+        line(&view(), &[&blog, &shop])
+            .starts_with("CRITICAL: writes to 2 databases fail; blog/main")
+    );
+    assert!(
+        line(&StatusView { restoring: true, ..view() }, &[&away])
+            .starts_with("CRITICAL: the cluster accepts no")
+    );
+    assert!(
+        line(&StatusView { warnings: vec!["PASSWORD: x".into()], ..healthy }, &[])
+            .starts_with("WARNING")
+    );
 }
 
 #[test]
@@ -99,7 +171,8 @@ fn lost_quorum_lists_missing_servers() {
     };
     let cause = Cause::NoQuorum { details: no_quorum.clone() };
     let conditions = vec![Condition { subject: Subject::Cluster, cause }.report()];
-    let text = render(&StatusView { conditions, no_quorum: Some(no_quorum), ..view() }, true, PIPE);
+    let text =
+        render(&StatusView { conditions, no_quorum: Some(no_quorum), ..view() }, PLAIN, PIPE);
     assert!(text.contains("NoQuorum: 2 of 3 voters are missing: db2, db3"), "{text}");
     assert!(text.contains("quorum 2 of 3, LOST"), "{text}");
 }

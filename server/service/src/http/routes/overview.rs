@@ -11,6 +11,7 @@ use quorate_node::configuration::{ShardRef, UserRole};
 use serde::Serialize;
 
 use crate::api::cluster_stats::{ShardRow, StatsSections, WriteAvailability};
+use crate::api::summary::Summary;
 use crate::api::view::StatusView;
 use crate::auth::Principal;
 use crate::http::App;
@@ -26,6 +27,8 @@ pub(crate) struct Overview {
     role: Option<UserRole>,
     /// The same as `/status?db=`.
     status: StatusView,
+    /// The first line of `quorate status`.
+    summary: Summary,
     /// The problems that `quorate status` lists, most urgent first. Commands are in backticks.
     problems: Vec<String>,
     shards: Vec<ShardHealth>,
@@ -80,6 +83,7 @@ pub(crate) async fn serve(
     Ok(Json(Overview {
         user: principal.name().to_owned(),
         role: principal.cluster_role(configuration.as_deref()),
+        summary: Summary::of(&view),
         problems: crate::api::problems::all_problems(&view),
         shards: view.gathered.shards.iter().flatten().filter_map(health).collect(),
         timeline: app.timeline.events(),

@@ -5,7 +5,7 @@ use quorate_service::api::cluster_stats::{
 };
 
 use super::*;
-use crate::output::status::{render, tests};
+use crate::output::status::{Parts, render, tests};
 
 /// A cluster of `count` servers, of which the last does not respond and the one before it is away.
 fn view(count: u16) -> StatusView {
@@ -43,10 +43,11 @@ fn shard(name: &str, owner: usize, marks: &[&str]) -> ShardRow {
 }
 
 fn rendered(view: &StatusView, width: Option<usize>) -> String {
-    let text = render(view, false, Screen { width, colors: false });
+    let text =
+        render(view, Parts { servers: false, internals: false }, Screen { width, colors: false });
     let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
     // Skip the summary lines, which are tested elsewhere.
-    lines[3..].join("\n")
+    lines[4..].join("\n")
 }
 
 #[test]
