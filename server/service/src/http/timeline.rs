@@ -1,7 +1,7 @@
 //! Recent joins, leaves, elections and syncs, derived from the changes of this node's layout, and
 //! the conditions that began and ended.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -24,6 +24,9 @@ const MERGE_MS: u64 = 3000;
 const SUBJECTS_NAMED: usize = 3;
 /// How often the conditions are compared.
 const CONDITIONS_INTERVAL: Duration = Duration::from_millis(500);
+/// A condition has ended once it is missing from this many comparisons. Those of a server vanish when it dies,
+/// a moment before its death is a condition.
+const COMPARISONS_TO_END: u32 = 6;
 
 /// One line of the timeline.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -62,13 +65,12 @@ impl Timeline {
     }
 
     async fn follow_conditions(self, handle: Handle) {
-        let mut previous = ActiveConditions::new();
+        let mut open = OpenConditions::default();
         while let Ok(conditions) = handle.conditions().await {
             // A node that is still looking for its cluster has no events.
-            if handle.configuration().is_some() {
-                let current = active(conditions);
-                self.record(unix_ms(), condition_changes(&previous, &current));
-                previous = current;
+            if let Some(config) = handle.configuration() {
+                let is_member = |name: &str| config.servers.values().any(|it| it.name == name);
+                self.record(unix_ms(), open.update(&active(conditions), is_member));
             }
             tokio::time::sleep(CONDITIONS_INTERVAL).await;
         }
@@ -123,16 +125,34 @@ fn active(conditions: Vec<Condition>) -> ActiveConditions {
     notable.map(|condition| (condition.kind().code, condition.subject)).collect()
 }
 
-/// Describes the conditions that began, and those that ended without giving way to another.
-fn condition_changes(old: &ActiveConditions, new: &ActiveConditions) -> Vec<Change> {
-    let began = || new.difference(old);
-    let replaced: BTreeSet<&Subject> = began().map(|(_, subject)| subject).collect();
-    let ended = old.difference(new).filter(|(_, subject)| !replaced.contains(subject));
-    let describe = |prefix: &str, (code, subject): &(&str, Subject)| {
-        (format!("{prefix} ({})", code.replace('_', " ")), subject.to_string())
-    };
-    let ended = ended.map(|condition| describe("Resolved", condition));
-    ended.chain(began().map(|condition| describe("Problem", condition))).collect()
+/// The conditions that have begun and not ended, each with the number of comparisons that have missed it since.
+#[derive(Default)]
+struct OpenConditions(BTreeMap<(&'static str, Subject), u32>);
+
+impl OpenConditions {
+    /// Describes the conditions that began, and those that were resolved. One that ends is not resolved if its
+    /// subject has another, or if its server is down or gone.
+    fn update(
+        &mut self,
+        current: &ActiveConditions,
+        is_member: impl Fn(&str) -> bool,
+    ) -> Vec<Change> {
+        let describe = |prefix: &str, (code, subject): &(&str, Subject)| {
+            (format!("{prefix} ({})", code.replace('_', " ")), subject.to_string())
+        };
+        let troubled = BTreeSet::from_iter(current.iter().map(|(_, subject)| subject));
+        let is_sound =
+            |name: &str| is_member(name) && !troubled.contains(&Subject::Server(name.to_owned()));
+        self.0.values_mut().for_each(|missed| *missed += 1);
+        let began = current.iter().filter(|it| self.0.insert((*it).clone(), 0).is_none());
+        let mut changes = Vec::from_iter(began.map(|it| describe("Problem", it)));
+        for (ended, _) in self.0.extract_if(.., |_, missed| *missed >= COMPARISONS_TO_END) {
+            if !troubled.contains(&ended.1) && ended.1.server().is_none_or(is_sound) {
+                changes.push(describe("Resolved", &ended));
+            }
+        }
+        changes
+    }
 }
 
 fn changes(old: &Layout, new: &Layout) -> Vec<Change> {
@@ -225,12 +245,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_that_gives_way_to_another_is_not_reported_as_resolved() {
+    fn nothing_is_resolved_by_the_death_or_removal_of_its_server() {
         let only = |code| ActiveConditions::from([(code, Subject::Server("n1".to_owned()))]);
-        let (unreachable, away) = (only("server_unreachable"), only("server_away"));
-        let change = |what: &str| [(what.to_owned(), "n1".to_owned())];
-        assert_eq!(condition_changes(&unreachable, &away), change("Problem (server away)"));
-        assert_eq!(condition_changes(&away, &BTreeSet::new()), change("Resolved (server away)"));
+        let (mut open, none) = (OpenConditions::default(), ActiveConditions::new());
+        let mut hold = |current: &ActiveConditions, comparisons, is_member| {
+            let changes = (0..comparisons).flat_map(|_| open.update(current, |_| is_member));
+            Vec::from_iter(changes.map(|(what, _)| what)).join(", ")
+        };
+        assert_eq!(hold(&only("disk_low"), 10, true), "Problem (disk low)");
+        assert_eq!(hold(&none, 2, true), "");
+        assert_eq!(hold(&only("server_unreachable"), 10, true), "Problem (server unreachable)");
+        assert_eq!(hold(&only("server_away"), 10, true), "Problem (server away)");
+        assert_eq!(hold(&none, 10, true), "Resolved (server away)");
+        assert_eq!(hold(&only("server_unreachable"), 10, true), "Problem (server unreachable)");
+        assert_eq!(hold(&none, 10, false), "");
     }
 
     #[test]
