@@ -362,6 +362,102 @@ paths:
                   lsn: { type: integer }
                   time: { type: string }
         default: { $ref: "#/components/responses/Error" }
+  /db/{db}/transactions:
+    post:
+      operationId: findTransactions
+      summary: Find transactions of a shard in the continuous backup
+      description: Like `quorate backups transactions`. It changes nothing, and returns no row's content.
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                since: { type: [string, "null"], description: "A time such as `2 hours ago`. The default is an hour before `until`." }
+                until: { type: [string, "null"], description: The default is the last write in the backup. }
+                tables: { $ref: "#/components/schemas/Strings", description: Only transactions that have changed one of these. }
+                min_rows: { type: integer, minimum: 0, maximum: 9007199254740991 }
+                identity: { $ref: "#/components/schemas/BackupIdentity" }
+            example: { since: 1 hour ago, min_rows: 1 }
+      responses:
+        "200":
+          description: The newest 200 transactions that match, oldest first.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [transactions, omitted, gaps, begins]
+                properties:
+                  omitted: { type: integer, description: The number of older ones that match too. }
+                  gaps: { $ref: "#/components/schemas/Strings", description: The parts of the period that the backup lacks. }
+                  begins: { type: [string, "null"], description: The time of the oldest snapshot. }
+                  transactions:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        id: { type: string }
+                        lsn: { type: integer }
+                        time: { type: string }
+                        user: { type: [string, "null"] }
+                        whole_entry: { type: boolean, description: Whether this is a log entry that may hold several transactions. }
+                        other: { $ref: "#/components/schemas/Strings", description: "Changes of the schema, and restores." }
+                        tables:
+                          type: object
+                          additionalProperties:
+                            type: object
+                            properties: { inserted: { type: integer }, updated: { type: integer }, deleted: { type: integer } }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/undo:
+    post:
+      operationId: undoTransaction
+      summary: Put back the rows that a transaction has deleted or overwritten
+      description: Like `quorate backups undo`. The node needs room for two copies of the shard in `TMPDIR` or `/var/tmp`.
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [id]
+              properties:
+                id: { type: string, pattern: "^[0-9]{1,18}(\\.[0-9]{1,9})?$", description: An ID from `/transactions`. }
+                tables: { $ref: "#/components/schemas/Strings", description: Undo only the changes to these. }
+                remove_inserted: { type: boolean, description: Also delete all rows that the transaction has inserted. }
+                dry_run: { type: boolean, description: Only look for conflicts. }
+                identity: { $ref: "#/components/schemas/BackupIdentity" }
+            example: { id: "4711.2", dry_run: true }
+      responses:
+        "200":
+          description: The plan. Nothing was changed unless `applied` is true.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [id, applied, tables, conflicts, renumbered]
+                properties:
+                  id: { type: string }
+                  applied: { type: boolean }
+                  conflicts: { $ref: "#/components/schemas/Strings" }
+                  renumbered: { type: object, description: "Rows that get another hidden rowid, by table.", additionalProperties: { type: integer } }
+                  tables:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        table: { type: string }
+                        reinserted: { type: integer }
+                        reverted: { type: integer }
+                        removed: { type: integer }
+                        kept: { type: integer }
+        default: { $ref: "#/components/responses/Error" }
   /db/{db}/usage:
     get:
       operationId: getUsage
@@ -1236,11 +1332,12 @@ components:
     UserName: { type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}$" }
     Pattern: { type: string, pattern: "^([A-Za-z0-9_-]{1,64}[*]?|[*])$" }
     Password: { type: string, minLength: 8, maxLength: 1024, description: The limits count bytes of UTF-8. }
+    BackupIdentity: { type: [string, "null"], description: The private key of an encrypted backup. The node neither stores nor logs it. }
     ClusterId: { type: string, pattern: "^[0-9a-fA-F]{32}$" }
     Quorum: { anyOf: [{ type: integer, minimum: 1, maximum: 64 }, enum: [majority, all]] }
     Settings:
       type: object
-      description: See docs/guide/databases.md. A response has every key. In a request, each key replaces the whole of its value.
+      description: See docs/reference/configuration.md. A response has every key. In a request, each key replaces the whole of its value.
       additionalProperties: false
       properties:
         writeQuorum: { $ref: "#/components/schemas/Quorum" }
@@ -1613,7 +1710,7 @@ components:
       type: object
       required: [code, title, severity, blocks, message, next_step]
       properties:
-        code: { type: string, description: Stable; see docs/operations/monitoring.md. New codes may be added. }
+        code: { type: string, description: Stable; see docs/reference/conditions.md. New codes may be added. }
         title: { type: string, description: The heading in `quorate status`. }
         severity: { enum: [critical, warning, info] }
         server: { $ref: "#/components/schemas/OptionalString" }
@@ -1625,11 +1722,15 @@ components:
         run_on: { type: [string, "null"], description: The server whose data directory `--data DIR` stands for in the next step. }
     Overview:
       type: object
-      required: [user, role, status, problems, shards, timeline]
+      required: [user, role, status, summary, problems, shards, timeline]
       properties:
         user: { type: string }
         role: { enum: [monitor, reader, writer, admin, null] }
         status: { $ref: "#/components/schemas/Status" }
+        summary:
+          type: object
+          description: The first line of `quorate status`.
+          properties: { health: { enum: [ok, wait, warning, critical] }, text: { type: string } }
         problems: { $ref: "#/components/schemas/Strings" }
         shards:
           type: array

@@ -105,6 +105,16 @@ pub(super) fn encrypted_segment<'a>(
 #[derive(Clone, Default)]
 pub struct Identities(Arc<[Box<dyn age::Identity + Send + Sync>]>);
 
+fn private_keys(text: &str) -> Result<Vec<Box<dyn age::Identity + Send + Sync>>, String> {
+    let file = IdentityFile::from_buffer(text.as_bytes()).map_err(|error| error.to_string())?;
+    let keys = file.into_identities().map_err(|error| error.to_string())?;
+    if keys.is_empty() {
+        Err("it has no private key (AGE-SECRET-KEY-...)".to_owned())
+    } else {
+        Ok(keys)
+    }
+}
+
 impl Identities {
     /// Reads files as `age-keygen` writes them.
     ///
@@ -113,18 +123,21 @@ impl Identities {
     pub fn read(files: &[std::path::PathBuf]) -> Result<Self, BackupError> {
         let mut all = Vec::new();
         for file in files {
-            let invalid =
-                |problem: String| BackupError::Key(format!("{}: {problem}", file.display()));
-            let keys = std::fs::read(file).map(|bytes| quorate_text::decode_keys(&bytes));
-            let keys = keys.and_then(|text| IdentityFile::from_buffer(text.as_bytes()));
-            let keys = keys.map_err(|error| invalid(error.to_string()))?.into_identities();
-            let keys = keys.map_err(|error| invalid(error.to_string()))?;
-            if keys.is_empty() {
-                return Err(invalid("it has no private key (AGE-SECRET-KEY-...)".to_owned()));
-            }
-            all.extend(keys);
+            let text = std::fs::read(file).map(|bytes| quorate_text::decode_keys(&bytes));
+            let keys = text.map_err(|error| error.to_string()).and_then(|text| private_keys(&text));
+            all.extend(
+                keys.map_err(|problem| BackupError::Key(format!("{}: {problem}", file.display())))?,
+            );
         }
         Ok(Self(all.into()))
+    }
+
+    /// Reads the content of one such file.
+    ///
+    /// # Errors
+    /// [`BackupError::Key`] if it has no key.
+    pub fn parse(text: &str) -> Result<Self, BackupError> {
+        private_keys(text.trim()).map(|keys| Self(keys.into())).map_err(BackupError::Key)
     }
 
     /// Reads the object at `path` from `stored`, decrypting it if it `is_encrypted`, and

@@ -1,5 +1,6 @@
 //! Finds transactions in the log segments of a backup.
 
+use std::collections::VecDeque;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::Path;
 
@@ -31,7 +32,9 @@ pub struct Committed {
 #[derive(Default, Debug)]
 pub struct Transactions {
     /// In the order of the log.
-    pub found: Vec<Committed>,
+    pub found: VecDeque<Committed>,
+    /// The number of earlier ones that exceed the limit of the search.
+    pub omitted: usize,
     /// The parts of the period that the backup lacks, worded for the operator.
     pub gaps: Vec<String>,
 }
@@ -71,14 +74,14 @@ pub(super) fn not_found(index: Index) -> BackupError {
 }
 
 impl BackupReader {
-    /// The transactions that were committed in `period`, have changed a user's table and are `wanted`.
+    /// The last `limit` transactions that were committed in `period`, have changed a user's table and are `wanted`.
     ///
     /// # Errors
     /// A segment cannot be read.
     pub fn transactions(
         &self,
         history: &History,
-        period: &RangeInclusive<WallTime>,
+        (period, limit): (&RangeInclusive<WallTime>, usize),
         wanted: impl Fn(&Summary) -> bool,
     ) -> Result<Transactions, BackupError> {
         let (mut all, ranges) = (Transactions::default(), history.catalog.ranges());
@@ -104,7 +107,11 @@ impl BackupReader {
                 let is_listed = period.contains(&step.time);
                 for committed in summarize(&step, &mut summarizer)? {
                     if is_listed && !committed.summary.is_empty() && wanted(&committed.summary) {
-                        all.found.push(committed);
+                        all.found.push_back(committed);
+                    }
+                    if all.found.len() > limit {
+                        all.found.pop_front();
+                        all.omitted += 1;
                     }
                 }
                 Ok(ControlFlow::Continue(()))

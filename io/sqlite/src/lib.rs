@@ -132,7 +132,7 @@ pub use ffi::is_keyword;
 pub use ffi::stack::STACK_BYTES;
 pub use files::adopt::{AdoptError, adopt, adopt_clone};
 pub use files::adopt::{check_adopted, write_position};
-pub use files::builder::{BuildError, DatabaseBuilder, scratch_directory};
+pub use files::builder::{BuildError, DatabaseBuilder, private_directory, scratch_directory};
 pub use files::integrity::check_copy_pages;
 pub use files::integrity::check_file_pages;
 pub use files::open::{checkpoint_all, io_fault};

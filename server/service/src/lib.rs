@@ -66,6 +66,8 @@ pub mod random;
 pub mod shutdown;
 #[doc(hidden)]
 pub mod timeouts;
+#[doc(hidden)]
+pub mod undo;
 
 pub use quorate_client as client;
 pub use quorate_config::{PublicAddress, Secret};

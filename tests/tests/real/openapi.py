@@ -18,7 +18,7 @@ ROLES = ["none", "monitor", "reader", "writer", "admin"]
 TOKENS = [None, *tokens]
 # The examples that a healthy cluster of one server must refuse.
 REFUSALS = {"recover": 409, "beginRestoration": 409, "finishRestoration": 409, "mergeCluster": 409,
-            "setDraining": 409, "removeServer": 409, "cancelActivity": 404}
+            "setDraining": 409, "removeServer": 409, "cancelActivity": 404, "undoTransaction": 409}
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 

@@ -48,6 +48,17 @@ pub fn scratch_directory() -> PathBuf {
     if use_disk { PathBuf::from("/var/tmp") } else { env::temp_dir() }
 }
 
+/// Creates a directory in `parent` that only this user can read, and that is deleted when it is dropped.
+///
+/// # Errors
+/// It cannot be created. The message names `parent`.
+pub fn private_directory(parent: &std::path::Path) -> Result<tempfile::TempDir, String> {
+    use std::os::unix::fs::PermissionsExt as _;
+    let private = std::fs::Permissions::from_mode(0o700);
+    let dir = tempfile::Builder::new().prefix(".quorate-").permissions(private).tempdir_in(parent);
+    dir.map_err(|error| format!("cannot write to {}: {error}", parent.display()))
+}
+
 fn scratch_problem(error: &impl std::fmt::Display) -> String {
     let directory = scratch_directory();
     format!("cannot write to {}: {error} (TMPDIR selects another directory)", directory.display())

@@ -290,6 +290,8 @@ fn router(app: App) -> Router {
             "/db/{db}/signed-tokens",
             delete(routes::keys::revoke_tokens).patch(routes::keys::inherit),
         )
+        .route("/db/{db}/transactions", post(routes::undo::search))
+        .route("/db/{db}/undo", post(routes::undo::undo))
         .route("/db/{db}/sync", post(routes::copies::sync))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
         .route(

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use quorate_backup_store::{BackupError, BackupReader, BackupStore, Identities};
 use quorate_service::api::timelines::{Fate, RangeView, TimelineView};
-use quorate_sqlite::scratch_directory;
+use quorate_sqlite::{private_directory, scratch_directory};
 use tempfile::TempDir;
 
 use crate::api_client::Client;
@@ -235,9 +235,5 @@ fn format_ranges(views: &[TimelineView]) -> String {
 
 /// Creates a private directory in `parent`, or else in the [`scratch_directory`].
 pub(super) fn working_dir(parent: Option<PathBuf>) -> Result<TempDir, Failure> {
-    use std::os::unix::fs::PermissionsExt as _;
-    let parent = parent.unwrap_or_else(scratch_directory);
-    let private = std::fs::Permissions::from_mode(0o700);
-    let dir = tempfile::Builder::new().prefix(".quorate-").permissions(private).tempdir_in(&parent);
-    dir.map_err(|error| Failure::Refused(format!("cannot write to {}: {error}", parent.display())))
+    private_directory(&parent.unwrap_or_else(scratch_directory)).map_err(Failure::Refused)
 }

@@ -1,22 +1,18 @@
 //! `quorate backups transactions`: finds a transaction in the continuous backup.
 
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use clap::Args;
-use quorate_backup_store::{Committed, History, format_time, read_time};
+use quorate_backup_store::{Committed, format_time, read_time};
 use quorate_node::WallTime;
-use quorate_sqlite::{RowCounts, Summary};
-use serde::Serialize;
+use quorate_service::undo::{Search, TransactionView};
+use quorate_sqlite::RowCounts;
 
 use super::timeline::{Point, find_history};
 use super::{StoreArgs, working_dir};
 use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::{print, print_json};
-
-/// The length of the period without `--since`.
-const PERIOD: Duration = Duration::from_secs(3600);
 
 /// Arguments of `quorate backups transactions`.
 #[derive(Args, Debug)]
@@ -47,50 +43,24 @@ pub(crate) struct Transactions {
     target: Target,
 }
 
-/// A transaction in the JSON output.
-#[derive(Serialize)]
-struct TransactionView<'a> {
-    id: String,
-    lsn: u64,
-    time: String,
-    /// `None` for an admin token, and for a whole entry.
-    user: Option<&'a str>,
-    /// Whether this is a log entry without labels, which may hold several transactions.
-    whole_entry: bool,
-    tables: &'a std::collections::BTreeMap<String, RowCounts>,
-    /// The changes that have no rows, such as `DROP TABLE orders`.
-    other: Vec<String>,
-}
-
-impl Transactions {
-    fn selects(&self, summary: &Summary) -> bool {
-        let is_chosen = |name: &str| {
-            self.table.is_empty() || self.table.iter().any(|it| it.eq_ignore_ascii_case(name))
-        };
-        let chosen = summary.tables.iter().filter(|(name, _)| is_chosen(name));
-        let rows: u64 = chosen.map(|(_, it)| it.inserted + it.updated + it.deleted).sum();
-        // The log does not say how many rows these have removed.
-        let is_unbounded = |action: &str| self.min_rows == 0 || action == "DROP TABLE";
-        rows >= self.min_rows.max(1)
-            || summary.is_restore
-            || summary.schema.iter().any(|(action, name)| is_chosen(name) && is_unbounded(action))
-    }
-}
-
 pub(super) fn run(args: &Transactions) -> Result<(), Failure> {
     let (reader, dir) = (args.store.open(&args.target)?, working_dir(None)?);
     let point = args.until.or(args.since).map_or(Point::End, Point::Time);
     let history =
         find_history(&reader, (&args.database, args.timeline.as_deref()), point, dir.path())?;
-    let until =
-        args.until.unwrap_or_else(|| last_write(&history).max(args.since.unwrap_or_default()));
-    let hour_before = WallTime(until.0.saturating_sub(PERIOD.as_secs() * 1_000_000));
-    let since = args.since.unwrap_or(hour_before);
+    let search = Search {
+        since: args.since,
+        until: args.until,
+        tables: &args.table,
+        min_rows: args.min_rows,
+    };
+    let period = search.period(&history);
+    let (since, until) = (*period.start(), *period.end());
     if since > until {
         return Err(Failure::usage("--since must not be later than --until"));
     }
-    let listed =
-        reader.transactions(&history, &(since..=until), |summary| args.selects(summary))?;
+    let mut listed =
+        reader.transactions(&history, (&period, usize::MAX), |it| search.selects(it))?;
     let first = history.catalog.snapshots.first().map(|it| it.taken.time).filter(|it| *it > since);
     if let Some(first) = first
         && (args.since.is_some() || listed.found.is_empty())
@@ -99,7 +69,7 @@ pub(super) fn run(args: &Transactions) -> Result<(), Failure> {
     }
     listed.gaps.iter().for_each(|gap| eprintln!("warning: {gap}"));
     if args.json {
-        return print_json(&Vec::from_iter(listed.found.iter().map(view)));
+        return print_json(&Vec::from_iter(listed.found.iter().map(TransactionView::from)));
     }
     if listed.found.is_empty() {
         let (since, until) = (format_time(since), format_time(until));
@@ -107,34 +77,7 @@ pub(super) fn run(args: &Transactions) -> Result<(), Failure> {
         let hint = if has_more { "; --since looks further back" } else { "" };
         return print(&format!("no matching transaction from {since} to {until}{hint}\n"));
     }
-    print(&format_table(&listed.found))
-}
-
-/// The time of the last write in a backup.
-fn last_write(history: &History) -> WallTime {
-    let segments = history.catalog.segments.iter();
-    let with_times = segments.clone().map(|it| it.committed).max().filter(|it| it.0 > 0);
-    with_times
-        .or(segments.map(|it| it.closed).max())
-        .unwrap_or_else(quorate_backup_store::wall_clock)
-}
-
-fn view(Committed { place, time, user, summary }: &Committed) -> TransactionView<'_> {
-    let schema = summary
-        .schema
-        .iter()
-        .map(|(action, name)| format!("{action} {name}").trim_end().to_owned());
-    TransactionView {
-        id: place.to_string(),
-        lsn: place.index.0,
-        time: format_time(*time),
-        user: user.as_deref(),
-        whole_entry: place.number.is_none(),
-        tables: &summary.tables,
-        other: schema
-            .chain(summary.is_restore.then(|| "restore of the whole database".to_owned()))
-            .collect(),
-    }
+    print(&format_table(listed.found.make_contiguous()))
 }
 
 /// The user of a transaction, as it is shown.
@@ -170,7 +113,7 @@ fn format_table(found: &[Committed]) -> String {
     line(["ID", "TIME", "USER"], [&"INSERTED", &"UPDATED", &"DELETED"], "TABLE");
     for transaction in found {
         let (TransactionView { id, time, tables, other, .. }, user) =
-            (view(transaction), user_of(transaction));
+            (TransactionView::from(transaction), user_of(transaction));
         for (table, RowCounts { inserted, updated, deleted }) in tables {
             line([&id, &time, &user], [inserted, updated, deleted], &one_line(table));
         }

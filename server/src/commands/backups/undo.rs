@@ -1,7 +1,5 @@
 //! `quorate backups undo`: puts the rows that a transaction deleted or overwrote back into the live database.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,12 +7,10 @@ use quorate_backup_store::{BackupReader, Committed, History, format_time};
 use quorate_client::{Client, Error};
 use quorate_node::Index;
 use quorate_node::backup::LogPlace;
-use quorate_node::sql::application::{Application, Definitions, Feature};
-use quorate_node::sql::connection::{Connection, ConnectionError, Transport};
-use quorate_node::sql::{Op, Response, Statement, Statements, TransactionKey, Value};
-use quorate_sqlite::{self as sqlite, Conflicts, TablePlan, UndoError, UndoOutcome};
-use serde_json::json;
-use tokio::runtime::Runtime;
+use quorate_node::sql::connection::{ConnectionError, Transport};
+use quorate_node::sql::{Op, Response, Statements, TransactionKey};
+use quorate_service::undo::{TIMEOUT, WriteError, write};
+use quorate_sqlite::{self as sqlite, TablePlan};
 
 use super::timeline::{Point, find_history};
 use super::transactions::{one_line, user_of};
@@ -28,8 +24,6 @@ use crate::output::{print, print_json, table};
 
 /// A refusal names at most this many rows.
 const CONFLICTS_SHOWN_MAX: usize = 100;
-/// The time limit of one request. The commit replicates all rows.
-const TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the store is listed again for an entry that it lacks, once a second.
 const POLLS: u32 = 5;
 
@@ -65,12 +59,6 @@ pub(crate) struct Undo {
     target: Target,
 }
 
-impl From<UndoError> for Failure {
-    fn from(error: UndoError) -> Self {
-        Self::Refused(format!("{error}; nothing was changed"))
-    }
-}
-
 pub(super) fn run(args: &Undo) -> Result<(), Failure> {
     let Undo { database, place, .. } = args;
     let (reader, dir, runtime) =
@@ -95,31 +83,24 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
     if !args.yes && !args.dry_run {
         confirm(&format!("write these rows to {database}?"), "pass --yes to carry out this plan")?;
     }
-    let mut live = Live { runtime: &runtime, client: Link(client), sql: Connection::default() };
-    let outcome = live.write(&undo, !args.dry_run);
-    runtime.block_on(live.sql.roll_back(&mut live.client));
-    let UndoOutcome { conflicts, renumbered } = outcome?;
-    for (table, count) in renumbered.iter() {
+    let work = write((place.to_string(), undo), !args.dry_run, Link(client.clone()));
+    let result = runtime.block_on(work).map_err(|error| failure(error, &client))?;
+    for (table, count) in &result.renumbered {
         eprintln!(
             "note: newer rows use the hidden rowid of {count} of the rows of {}. These keep their primary key, and \
              get another rowid",
             one_line(table)
         );
     }
-    let is_applied = conflicts.is_empty() && !args.dry_run;
     if args.json {
-        let conflicts = Vec::from_iter(
-            conflicts.iter().map(|(subject, problem)| format!("{subject} {problem}")),
-        );
-        print_json(&json!({
-            "id": place.to_string(), "applied": is_applied, "tables": undo.tables(), "conflicts": conflicts,
-            "renumbered": renumbered,
-        }))?;
+        print_json(&result)?;
     }
-    match (conflicts.is_empty(), args.json) {
-        (false, _) => Err(refusal(database, *place, &conflicts)),
+    match (result.conflicts.is_empty(), args.json) {
+        (false, _) => Err(refusal(database, *place, &result.conflicts)),
         (true, true) => Ok(()),
-        (true, false) if is_applied => print(&format!("undid transaction {place} of {database}\n")),
+        (true, false) if result.applied => {
+            print(&format!("undid transaction {place} of {database}\n"))
+        }
         (true, false) => print("no conflicts; nothing was changed\n"),
     }
 }
@@ -170,11 +151,9 @@ fn format_plan(database: &str, transaction: &Committed, undo: &sqlite::Undo) -> 
     text
 }
 
-fn refusal(database: &str, place: LogPlace, conflicts: &Conflicts) -> Failure {
+fn refusal(database: &str, place: LogPlace, conflicts: &[String]) -> Failure {
     let shown = conflicts.iter().take(CONFLICTS_SHOWN_MAX);
-    let mut lines = String::from_iter(shown.flat_map(|(subject, problem)| {
-        ["\n  ".to_owned(), one_line(subject), format!(" {problem}")]
-    }));
+    let mut lines = String::from_iter(shown.flat_map(|it| ["\n  ".to_owned(), one_line(it)]));
     if conflicts.len() > CONFLICTS_SHOWN_MAX {
         lines +=
             &format!("\n  and {} more, which --json lists", conflicts.len() - CONFLICTS_SHOWN_MAX);
@@ -198,46 +177,19 @@ impl Transport for Link {
     }
 }
 
-/// A connection to the live database.
-struct Live<'a> {
-    runtime: &'a Runtime,
-    client: Link,
-    sql: Connection,
-}
-
-impl Live<'_> {
-    /// Runs `undo` in one transaction. Leaves that open unless it `commits` and there are no conflicts.
-    fn write(&mut self, undo: &sqlite::Undo, commits: bool) -> Result<UndoOutcome, Failure> {
-        let has_foreign_keys = self.execute("PRAGMA foreign_keys")? == [[Value::Integer(1)]];
-        let without_triggers =
-            Application::new(&Definitions::default(), Feature::Triggers as u8, BTreeMap::new());
-        self.sql.set_application(without_triggers.map(Arc::new));
-        self.sql.set_foreign_keys(false);
-        self.execute("BEGIN EXCLUSIVE")?;
-        let outcome = undo.run(has_foreign_keys, |statements| {
-            let results = self.runtime.block_on(self.sql.execute_all(&mut self.client, statements));
-            results.map_err(|error| self.failure(error))
-        })?;
-        if commits && outcome.conflicts.is_empty() {
-            self.execute("COMMIT")?;
+fn failure(error: WriteError, client: &Client) -> Failure {
+    let error = match error {
+        WriteError::Undo(error) => {
+            return Failure::Refused(format!("{error}; nothing was changed"));
         }
-        Ok(outcome)
-    }
-
-    fn execute(&mut self, sql: &str) -> Result<Vec<Vec<Value>>, Failure> {
-        let result = self.runtime.block_on(self.sql.execute(&mut self.client, Statement::new(sql)));
-        result.map(|it| it.rows).map_err(|error| self.failure(error))
-    }
-
-    fn failure(&self, error: ConnectionError) -> Failure {
-        let ConnectionError::Request(error) = error else { return Failure::refused(error) };
-        let error = Error::from(error);
-        let message = describe_client_error(&error, &self.client.0.layout());
-        match error {
-            Error::OutcomeUnknown { .. } => Failure::OutcomeUnknown(message),
-            Error::PermissionDenied(_) => Failure::PermissionDenied(message),
-            Error::Sql(_) => Failure::Refused(format!("{message}; nothing was changed")),
-            _ => Failure::Refused(message),
-        }
+        WriteError::Sql(ConnectionError::Request(error)) => Error::from(error),
+        WriteError::Sql(error) => return Failure::refused(error),
+    };
+    let message = describe_client_error(&error, &client.layout());
+    match error {
+        Error::OutcomeUnknown { .. } => Failure::OutcomeUnknown(message),
+        Error::PermissionDenied(_) => Failure::PermissionDenied(message),
+        Error::Sql(_) => Failure::Refused(format!("{message}; nothing was changed")),
+        _ => Failure::Refused(message),
     }
 }

@@ -16,7 +16,7 @@ fn mistake(node: &Node, sql: &str) -> String {
     transactions(node, &[]).pop().expect("a transaction")["id"].as_str().expect("an ID").to_owned()
 }
 
-/// The commands are those of docs/operations/backup.md.
+/// The commands are those of docs/operations/undo.md.
 #[test]
 fn delete_without_where_is_found_and_undone_under_eight_writers() {
     let lab = Lab::loopback();

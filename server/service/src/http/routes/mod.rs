@@ -28,6 +28,7 @@ pub mod sql;
 pub(crate) mod status;
 pub(crate) mod stop;
 pub(crate) mod timelines;
+pub(crate) mod undo;
 mod upload;
 pub(crate) mod usage;
 pub(crate) mod users;
