@@ -56,7 +56,9 @@ step_lint() {
     helm lint --quiet --strict packaging/helm/quorate --values tests/install/values.yaml
     "$tools/python-lint/bin/ruff" check --quiet --no-cache tests/src/bench/wide tests/tests/real/library/batches.py \
         tests/tests/real/postgres/clients
-    biome lint --error-on-warnings tests/tests/real/postgres/clients/*.mjs
+    biome lint --error-on-warnings tests/tests/real/postgres/clients/*.mjs \
+        server/service/console/{chooser,dialog,undo}.js tests/tests/view/console-*.mjs
+    "$tools/typescript/node_modules/.bin/tsc" --project server/service/console/jsconfig.json
     "$tools/python-lint/bin/mypy" --strict --cache-dir /dev/null tests/src/bench/wide
 }
 

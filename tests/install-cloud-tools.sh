@@ -89,3 +89,9 @@ if ! is_installed python-lint "${python_linters[@]}"; then
         "${python_linters[@]}"
     echo "${python_linters[*]}" >"$directory/python-lint/.installed"
 fi
+
+if ! is_installed typescript typescript@7.1.2; then
+    rm -rf "$directory/typescript"
+    npm install --silent --no-audit --prefix "$directory/typescript" typescript@7.1.2
+    echo typescript@7.1.2 >"$directory/typescript/.installed"
+fi

@@ -55,7 +55,12 @@ export class ApiError extends Error {
   }
 }
 
-/** Sends a request, which confirms the effects in `confirm`. Throws `ApiError` unless the status is 2xx. */
+/**
+ * Sends a request, which confirms the effects in `confirm`. Throws `ApiError` unless the status is 2xx.
+ * @param {string} path
+ * @param {{body?: object, signal?: AbortSignal, confirm?: string[], method?: string}} [options]
+ * @returns {Promise<Response>}
+ */
 export async function request(path, { body, signal, confirm = [], method = body ? "POST" : "GET" } = {}) {
   const headers = {};
   if (hasToken()) headers.authorization = `Bearer ${encodeURIComponent(sessionStorage.getItem(TOKEN_KEY))}`;

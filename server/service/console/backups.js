@@ -8,7 +8,7 @@ const ROWS_MAX = 250;
 function row(role, backup) {
   const { database, shard, since, current_until: until, lag_ms: lag, snapshot_age_ms: age, error } = backup;
   const [tone, state] = error ? ["bad wrap", error] : until ? ["good", `${formatDuration(lag)} behind`] : ["warn", "no report yet"];
-  return h("tr", { "data-name": shardName(backup) },
+  return h("tr", { "data-key": shardName(backup) },
     h("th", { scope: "row" }, shardName(backup)), h("td", { class: tone }, state),
     // A rounded time could lie outside of the backup.
     [since, until].map((time) => h("td", {}, time ?? "–")),
@@ -40,7 +40,8 @@ async function listStore() {
     timelines.sort((a, b) => Number(!a.ended) - Number(!b.ended));
     const rows = timelines.flatMap((it) => it.ranges.map(({ from, until }) => h("tr", { "data-name": shardName(it) },
       h("th", { scope: "row" }, shardName(it)), [from, until, it.ended ?? "", it.timeline].map((text) => h("td", {}, text)))));
-    show(rows.length > 0 ? table(["Database", "Restorable from", "Until", "Ended", "Timeline"], rows.slice(0, ROWS_MAX))
+    const limit = rows.length > ROWS_MAX && h("p", { class: "warn" }, `Showing the first ${ROWS_MAX} of ${rows.length}. quorate backups list has all.`);
+    show(rows.length > 0 ? h("div", {}, limit, table(["Database", "Restorable from", "Until", "Ended", "Timeline"], rows.slice(0, ROWS_MAX)))
       : h("p", { class: "muted" }, "The store has no snapshot yet."));
   } catch (error) {
     show(h("p", { class: "bad" }, `Cannot list the store: ${error instanceof Error ? error.message : error}`));

@@ -18,7 +18,7 @@ function sum(loads) {
 
 function createPlot({ id }) {
   const axis = { stroke: () => getComputedStyle(byId("identity")).color, grid: { stroke: "#8882", width: 1 }, ticks: { show: false } };
-  const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString("sv");
+  const clock = (seconds) => new Date(seconds * 1000).toISOString().slice(11, 19);
   // Without a cursor, the legend shows the latest value.
   const value = (plot, _, column, index) => {
     const number = plot.data[column]?.at(index ?? -1);
@@ -31,7 +31,7 @@ function createPlot({ id }) {
     scales: { y: { range: (_, __, max) => [0, (max || 1) * 1.1] } },
     axes: [{ ...axis, size: 26, space: 45, incrs: [60, 120], values: (_, ticks) => ticks.map((tick) => clock(tick).slice(0, 5)) }, { ...axis, size: 52 }],
     series: [
-      { label: "time", value: (_, time) => (time == null ? "now" : clock(time)) },
+      { label: "UTC", value: (_, time) => (time == null ? "now" : clock(time)) },
       ...SERIES.map((label, index) => ({ label, value, stroke: COLORS[index], width: 1.5, points: { show: true, size: 2 } })),
     ],
   }, [[], ...SERIES.map(() => [])], byId(id));

@@ -1,18 +1,25 @@
-// The problem list, and the view of servers and recent events.
+// The summary with its list of problems, and the view of servers and recent events.
 
 import { byId, count, formatBytes, formatTime, h, patch, svg, table } from "./dom.js";
 
 /** Of each kind of problem, this many cases are listed. */
 const CASES_SHOWN = 20;
 const CERTIFICATE_WARNING_SECONDS = 14 * 86_400;
-const TONES = { critical: "bad", warning: "warn", info: "muted" };
+const TONES = { critical: "bad", warning: "warn", info: "muted", wait: "muted", ok: "good" };
+const LABELS = { critical: "Critical", warning: "Warning", wait: "Wait", ok: "OK" };
 /** With more servers, the diagram has no room for names. */
 const LABELS_MAX = 12;
 
+/**
+ * Marks up the commands in `text`, which are quoted with backticks.
+ * @param {string} text
+ * @returns {(string | HTMLElement)[]}
+ */
+const withCommands = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
 /** One notice for all conditions with the same code. It names the subjects of those after the first. */
 function notice([{ title, message, next_step: step, severity }, ...others]) {
-  // Commands are quoted with backticks.
-  const parts = (title ? `${title}: ${message}. ${step}.` : message).split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+  const parts = withCommands(title ? `${title}: ${message}. ${step}.` : message);
   const subject = ({ database, shard, server }) => [database && `${database}/${shard}`, server].filter(Boolean).join(" on ") || "another server";
   const subjects = [...new Set(others.map(subject))];
   const rest = subjects.length > CASES_SHOWN ? ` and ${subjects.length - CASES_SHOWN} more` : "";
@@ -20,15 +27,17 @@ function notice([{ title, message, next_step: step, severity }, ...others]) {
   return h("p", { class: `notice ${TONES[severity]}` }, h("span", {}, parts, also));
 }
 
-/** Shows the most urgent problem, and folds the others away. */
-export function renderProblems({ status: { conditions, warnings } = { conditions: [], warnings: [] } }) {
+/** Says in one line whether everything works, and folds the list of problems away. */
+export function renderProblems({ summary, status }) {
+  byId("problems").hidden = !summary;
+  if (!summary) return;
+  const { conditions, warnings } = status;
   const groups = [...Map.groupBy(conditions, ({ code }) => code).values(), ...warnings.map((message) => [{ message, severity: "warning" }])];
-  const others = groups.slice(1);
-  byId("problems").hidden = groups.length === 0;
-  byId("more-problems").hidden = others.length === 0;
-  patch(byId("first-problem"), groups.slice(0, 1).map(notice));
-  byId("problem-count").textContent = count(others.length, "more problem");
-  patch(byId("other-problems"), others.map(notice));
+  patch(byId("health"), [h("p", { class: `notice ${TONES[summary.health]}` },
+    h("strong", {}, `${LABELS[summary.health]}: `), h("span", {}, withCommands(summary.text)))]);
+  byId("all-problems").hidden = groups.length === 0;
+  byId("problem-count").textContent = `Details of ${count(groups.length, "condition")}`;
+  patch(byId("problem-list"), groups.map(notice));
 }
 
 /** Whether the server answered this node just now. Its recorded status lags by some seconds. */
@@ -97,7 +106,7 @@ function processCells(processes, name) {
   const isExpiring = expires && expires - processes.unix_seconds < CERTIFICATE_WARNING_SECONDS;
   return [
     h("td", {}, software ?? "–"),
-    h("td", { title: disk && `of ${formatBytes(disk.total_bytes)}` }, disk ? formatBytes(disk.free_bytes) : "–"),
+    h("td", {}, disk ? `${formatBytes(disk.free_bytes)} of ${formatBytes(disk.total_bytes)}` : "–"),
     h("td", { class: isExpiring ? "bad" : null }, expires ? formatTime(expires * 1000).slice(0, 10) : "–"),
   ];
 }
@@ -112,7 +121,7 @@ function serverRow({ status, role, processes }, server) {
     server.arriving > 0 && `${server.arriving} arriving`,
     server.draining === 0 && "drained", server.draining > 0 && `draining: ${server.draining} to move`];
   const link = server.http && !server.answering ? `${location.protocol}//${server.http}/` : null;
-  return h("tr", { "data-server": server.name },
+  return h("tr", { "data-key": server.name },
     h("th", { scope: "row" }, h("a", { href: link }, server.name)),
     h("td", { class: tone }, state),
     h("td", {}, `${server.registration} ${server.role}`),
@@ -131,5 +140,5 @@ export function renderCluster(overview) {
   const headings = ["Server", "Status", "Role", "Address", "Owns", "Version", "Disk free", "TLS until", "", ""];
   patch(byId("servers"), [table(headings, status.servers.map((server) => serverRow(overview, server)))]);
   patch(byId("timeline"), timeline.toReversed().map(({ unix_ms, text }) =>
-    h("li", {}, h("time", {}, new Date(unix_ms).toLocaleString("sv")), text)));
+    h("li", {}, h("time", {}, formatTime(unix_ms)), text)));
 }

@@ -44,9 +44,9 @@ function shardRow({ status, role }, row) {
   const name = shardName(row);
   const button = (action, label) => actionButton(action, label, name, { database: row.database, shard: row.shard });
   const isLocal = row.copies.some(({ server }) => server === status.name);
-  return h("tr", { "data-name": name },
+  return h("tr", { "data-key": name },
     h("th", { scope: "row" }, h("a", { href: `#/sql/${encodeURIComponent(name)}` }, name)),
-    h("td", { class: tone, title: row.why }, survives),
+    h("td", { class: `${tone} wrap` }, survives, row.why && h("div", { class: "muted" }, row.why)),
     h("td", { class: "number" }, sizeOf(row, role)),
     status.servers.map((server) => copyCell(status, row, server.name)),
     h("td", { class: "actions" }, role === "admin" && [

@@ -50,7 +50,9 @@ const view = new EditorView({
   extensions: [
     keymap.of([{ key: "Ctrl-Enter", run: submit }, { key: "Meta-Enter", run: submit }, { key: "Tab", run: acceptCompletion },
       ...defaultKeymap, ...historyKeymap]),
-    language.of([]), history(), autocompletion({ icons: false }), syntaxHighlighting(classHighlighter), theme, replaceSelection,
+    // With a completion selected, Enter would accept that instead of starting a line.
+    autocompletion({ icons: false, selectOnOpen: false }),
+    language.of([]), history(), syntaxHighlighting(classHighlighter), theme, replaceSelection,
     EditorView.lineWrapping, EditorView.contentAttributes.of({ "aria-label": "SQL text" }), EditorView.updateListener.of(saveDraft),
   ],
 });
@@ -61,7 +63,9 @@ export function textToRun() {
   return empty ? view.state.doc.toString() : view.state.sliceDoc(from, to);
 }
 
-export function setText(text) {
+/** Replaces the text. The former one goes to the history. */
+function setText(text) {
+  remember(view.state.doc.toString().trim());
   view.dispatch({ changes: { from: 0, to: view.state.doc.length, insert: text }, selection: { anchor: text.length } });
 }
 
@@ -79,7 +83,7 @@ function showHistory() {
 }
 
 export function remember(text) {
-  if (text.length > STORED_CHARACTERS_MAX) return;
+  if (text === "" || text.length > STORED_CHARACTERS_MAX) return;
   const texts = [text, ...recent().filter((earlier) => earlier !== text)];
   sessionStorage.setItem(HISTORY_KEY, JSON.stringify(texts.slice(0, HISTORY_MAX)));
   showHistory();
@@ -89,6 +93,10 @@ byId("history").addEventListener("change", ({ target }) => {
   if (target.value) setText(target.value);
   target.value = "";
   view.focus();
+});
+addEventListener("beforeunload", (event) => {
+  // The page hides itself when it discards a user's state on purpose.
+  if (view.state.doc.length > STORED_CHARACTERS_MAX && !document.body.hidden) event.preventDefault();
 });
 setSchema({});
 showHistory();

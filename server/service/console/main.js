@@ -10,6 +10,7 @@ import { renderDatabases } from "./databases.js";
 import { byId, h, patch } from "./dom.js";
 import { renderSql } from "./sql.js";
 import { renderOwnDatabases, shardsOf } from "./tenant.js";
+import { renderUndo } from "./undo.js";
 import { renderUsers } from "./users.js";
 import "./admin.js";
 
@@ -17,7 +18,7 @@ const POLL_MS = 1000;
 const POLL_TIMEOUT_MS = 8000;
 const VIEWS = {
   cluster: renderCluster, databases: renderDatabases, sql: renderSql, changes: renderChanges,
-  activity: renderActivity, users: renderUsers, backups: renderBackups,
+  activity: renderActivity, users: renderUsers, backups: renderBackups, undo: renderUndo,
 };
 
 /** The latest result of `load`; null while signed out. */
@@ -40,7 +41,7 @@ function adoptTokenFromLink() {
 function allowedViews({ status, role, administers_databases: isAdmin }) {
   const allowed = {
     cluster: status, databases: true, sql: role !== "monitor", changes: role !== "monitor",
-    activity: isAdmin, users: role === "admin", backups: status,
+    activity: isAdmin, users: role === "admin", backups: status, undo: role === "admin",
   };
   return Object.keys(allowed).filter((view) => allowed[view]);
 }
@@ -82,7 +83,7 @@ function showDisconnected(error) {
   const others = (overview?.status?.servers ?? []).filter((server) => server.http && !server.answering);
   const links = others.flatMap(({ name, http }) => [" ", h("a", { href: `${location.protocol}//${http}/` }, name)]);
   const reason = error instanceof ApiError ? error.message : "no response";
-  const text = `Cannot reach this node (${reason}), so this page is outdated. Retrying.`;
+  const text = overview ? `Cannot reach this node (${reason}), so this page is outdated. Retrying.` : `Cannot sign in (${reason}). Retrying.`;
   patch(byId("disconnected"), [h("span", {}, text, links.length > 0 && " Other nodes:", links)]);
   byId("disconnected").hidden = false;
 }
@@ -102,7 +103,11 @@ async function refresh() {
   try {
     overview = await load();
   } catch (error) {
-    if (![401, 403, 429].includes(error.status)) return showDisconnected(error);
+    if (![401, 403, 429].includes(error.status)) {
+      // A node without a quorum cannot tell a wrong token from a new one, so offer to enter another.
+      byId("login").hidden = overview !== null;
+      return showDisconnected(error);
+    }
     // Without a token, 401 only means that the user has not signed in yet.
     const message = hasToken() || error.status !== 401 ? error.message : "";
     return hasToken() || overview ? restartWith(null, message) : showLogin(message);
@@ -136,6 +141,16 @@ byId("login").addEventListener("submit", (event) => {
   restartWith(byId("token").value.trim());
 });
 byId("session").addEventListener("click", () => (hasToken() ? restartWith(null) : showLogin("")));
+// A double click or a held key must not do anything twice, nor answer the question that its first half has opened.
+for (const type of ["click", "keydown"]) {
+  addEventListener(type, (event) => {
+    const isRepeat = type === "click" ? event.detail > 1 : event.repeat && event.key === "Enter";
+    const acts = event.target.closest?.(type === "click" ? "button" : "button, input") || event.ctrlKey || event.metaKey;
+    if (!isRepeat || !acts) return;
+    event.preventDefault();
+    event.stopPropagation();
+  }, { capture: true });
+}
 for (const id of ["filter", "user-filter"]) byId(id).addEventListener("input", render);
 addEventListener("hashchange", () => {
   if (adoptTokenFromLink()) return;

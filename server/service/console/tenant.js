@@ -11,7 +11,7 @@ export const shardsOf = (databases) => databases.flatMap(({ name, role, shards }
 function row({ database, shard, role, copies }) {
   const name = shardName({ database, shard });
   const online = copies.filter((status) => status === "ONLINE").length;
-  return h("tr", { "data-name": name },
+  return h("tr", { "data-key": name },
     h("th", { scope: "row" }, h("a", { href: `#/sql/${encodeURIComponent(name)}` }, name)), h("td", {}, role),
     h("td", { class: online === copies.length ? "good" : "warn" }, `${online} of ${copies.length}`),
     h("td", { class: "actions" }, role === "admin" && [

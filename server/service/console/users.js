@@ -10,12 +10,12 @@ const grantsText = (grants) =>
 
 function tokenLine(user, { name, expires, expired, limit }) {
   const details = [limit && `at most ${grantsText(limit)}`, expires && `${expired ? "expired" : "expires"} ${formatTime(expires * 1000)}`];
-  return h("div", {}, name, " ", h("span", { class: expired ? "bad" : "muted" }, details.filter(Boolean).join("; ")),
+  return h("div", { "data-key": name }, name, " ", h("span", { class: expired ? "bad" : "muted" }, details.filter(Boolean).join("; ")),
     actionButton("dropToken", "Revoke", `${name} of ${user}`, { user, name }));
 }
 
 function row({ user, grants, password, tokens }) {
-  return h("tr", { "data-user": user },
+  return h("tr", { "data-key": user },
     h("th", { scope: "row" }, user), h("td", { class: "wrap" }, grantsText(grants) || "none"), h("td", {}, password ? "yes" : "no"),
     h("td", {}, tokens.map((token) => tokenLine(user, token))),
     h("td", { class: "actions" }, actionButton("addToken", "New token", `for ${user}`, { user }), actionButton("dropUser", "Drop", user, { user })));
@@ -31,7 +31,7 @@ const renderList = polled("admin/users", "user-list", (all) => {
 });
 
 const renderKeys = polled("admin/keys", "key-list", (keys) => {
-  const rows = keys.map(({ name, key }) => h("tr", {}, h("th", { scope: "row" }, name), h("td", {}, h("code", {}, key)),
+  const rows = keys.map(({ name, key }) => h("tr", { "data-key": name }, h("th", { scope: "row" }, name), h("td", {}, h("code", {}, key)),
     h("td", { class: "actions" }, actionButton("dropKey", "Drop", `key ${name}`, { name }))));
   patch(byId("key-list"), [rows.length > 0 ? table(["Key", "Public key", ""], rows) : h("p", { class: "muted" }, "There are no keys.")]);
 });

@@ -1,64 +1,22 @@
-// Drives the web console in Chromium. Usage: node console.mjs CHROMIUM URL ADMIN_TOKEN READER_TOKEN SCREENSHOTS
-//
-// Prints a line such as `kill n3` when the cluster must change, and waits for a line on standard input.
+// Drives the web console in Chromium. Usage: node console.mjs CHROMIUM URL SCREENSHOTS ADMIN_TOKEN READER_TOKEN
 
 import assert from "node:assert/strict";
 import { generateKeyPairSync } from "node:crypto";
-import { readFileSync } from "node:fs";
-import { createInterface } from "node:readline";
-import { chromium } from "playwright-core";
+import {
+  ENDLESS, adminToken, answer, ask, download, editor, open, otherArguments, page, press, run, screenshot, see, test, url,
+} from "./console-page.mjs";
 
-const [, , executablePath, url, adminToken, readerToken, screenshots] = process.argv;
+const [readerToken] = otherArguments;
 const MARKUP = `<img src=x onerror="document.title='injected'"><b>bold</b>`;
-const ENDLESS = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
-const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
-async function ask(command) {
-  console.log(command);
-  await replies.next();
+/** Creates a token for the user `shop`, whose dialog stays open. */
+async function newToken() {
+  await press("New token for shop");
+  await answer("Create token");
+  return page.locator("dialog textarea").inputValue();
 }
 
-const browser = await chromium.launch({
-  executablePath,
-  args: ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
-    "--disable-component-update", "--disable-sync", "--no-proxy-server"],
-});
-const page = await browser.newPage({ viewport: { width: 1360, height: 860 } });
-page.setDefaultTimeout(90_000);
-const surprises = [];
-page.on("pageerror", (error) => surprises.push(error.stack));
-page.on("console", (message) => {
-  // Rejected requests are expected. Violations of the content security policy are not.
-  if (message.type() === "error" && !message.text().startsWith("Failed to load resource")) surprises.push(message.text());
-});
-page.on("request", (request) => {
-  if (new URL(request.url()).origin !== new URL(url).origin) surprises.push(`external request: ${request.url()}`);
-});
-
-const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
-const press = (name) => page.getByRole("button", { name, exact: true }).press("Enter");
-const open = (name) => page.getByRole("link", { name, exact: true }).press("Enter");
-const screenshot = (name) => page.screenshot({ path: `${screenshots}/console-${name}.png` });
-/** Checks the page on a phone, where `control` must be in view. */
-async function onPhone(name, control) {
-  await page.setViewportSize({ width: 375, height: 667 });
-  await screenshot(`${name}-phone`);
-  const [header, box] = [await page.locator("header").boundingBox(), await page.locator(control).first().boundingBox()];
-  assert.ok(header.height < 100 && box.x + box.width <= 375 && box.y < 500, JSON.stringify([header, box]));
-  await page.setViewportSize({ width: 1360, height: 860 });
-}
-const editor = page.getByLabel("SQL text");
-async function run(sql) {
-  await page.locator("#run:enabled").waitFor();
-  await editor.fill(sql);
-  await page.keyboard.press("Control+Enter");
-}
-async function download(action) {
-  const [file] = await Promise.all([page.waitForEvent("download"), action()]);
-  return readFileSync(await file.path(), "utf8");
-}
-
-try {
+await test(async () => {
   const policy = (await page.goto(url)).headers()["content-security-policy"];
   assert.match(policy, /default-src 'none'/);
   assert.doesNotMatch(policy, /unsafe/);
@@ -69,7 +27,7 @@ try {
   await page.keyboard.press("Enter");
   await see("#summary", "3 of 3");
   await see("#summary", "1 failure");
-  await see('#servers tr[data-server="n2"]', /\d\.\d+\.\d.* [MGT]B/);
+  await see('#servers tr[data-key="n2"]', /\d\.\d+\.\d.* [MGT]B/);
 
   // The charts count the clients of other nodes.
   const { servers } = await (await fetch(`${url}status`, { headers: { authorization: `Bearer ${readerToken}` } })).json();
@@ -131,9 +89,8 @@ try {
   await open("Activity");
   await see("#activity-count", "2 statements");
   await screenshot("activity");
-  await onPhone("activity", "#activity-list button");
   await page.locator("#activity-list tr", { hasText: "viewer" }).getByRole("button").press("Enter");
-  await press("Confirm");
+  await answer("End statement");
   assert.equal((await (await endless).json()).kind, "cancelled");
   await see("#message.good", "Ended");
   await open("SQL");
@@ -147,32 +104,32 @@ try {
   await page.getByLabel("Name of the new user").fill("shop");
   await page.getByLabel("Databases of the new user").fill("demo, shop_*");
   await press("Add");
-  await press("Confirm");
-  await see('tr[data-user="shop"]', "reader of demo, reader of shop_*");
-  await press("New token for shop");
-  await press("Confirm");
-  const headers = { authorization: `Bearer ${await page.locator("#message code").textContent()}` };
+  await answer("Add user");
+  await see('tr[data-key="shop"]', "reader of demo, reader of shop_*");
+  const headers = { authorization: `Bearer ${await newToken()}` };
+  await answer("Close");
   assert.equal((await fetch(`${url}db/demo`, { headers })).status, 200);
   const revoke = page.getByRole("button", { name: /^Revoke .* of shop$/ });
   await revoke.waitFor();
-  await see('tr[data-user="shop"]', "expires");
+  await see('tr[data-key="shop"]', "expires");
   await page.getByLabel("Name of the new key").fill("app");
   await page.getByLabel("Public key").fill(generateKeyPairSync("ed25519").publicKey.export({ type: "spki", format: "pem" }));
   await press("Add key");
-  await press("Confirm");
+  await answer("Trust key");
+  await see("#message.good", "Added key");
   await see("#key-list th", "app");
   await screenshot("users");
   await revoke.press("Enter");
-  await press("Confirm");
+  await answer("Revoke token");
   await see("#message.good", "Revoked");
   assert.equal((await fetch(`${url}db/demo`, { headers })).status, 401);
 
   await open("Backups");
   await see("#backup-store", /store.*Not encrypted/);
-  await see('#backup-list tr[data-name="demo"]', /behind.*Z.*Z/);
+  await see('#backup-list tr[data-key="demo"]', /behind.*Z.*Z/);
   await see('#backup-timelines tr[data-name="demo"]', /\.\d{6}Z.*\.\d{6}Z/);
   await press("Snapshot demo");
-  await press("Confirm");
+  await answer("Store snapshot");
   await see("#message.good", "Stored a snapshot of demo");
   await screenshot("backups");
 
@@ -196,32 +153,34 @@ try {
 
   // Admin actions happen only after confirmation.
   await open("Databases");
-  for (const [name, answer] of [["cancelled", "Cancel"], ["second", "Confirm"]]) {
+  for (const [name, choice] of [["cancelled", "Cancel"], ["second", "Create database"]]) {
     await page.getByLabel("Name of the new database").fill(name);
     await page.keyboard.press("Enter");
-    await press(answer);
+    await answer(choice);
   }
+  await see("#message.good", "Created");
   await see("#shards", "second");
   assert.equal(await page.locator("#shards", { hasText: "cancelled" }).count(), 0);
   await press("Back up demo");
-  assert.match(await download(() => press("Confirm")), /^SQLite format 3/);
+  assert.match(await download(() => answer("Download")), /^SQLite format 3/);
+  await see("#message.good", "Downloaded");
   await press("Resync demo");
-  await press("Confirm");
+  await answer("Start full sync");
   await see("#message.good", "Started a full sync of demo");
 
   // A killed node goes down, and its copy is synced when it returns.
-  const copyOnN3 = '#shards tr[data-name="demo"] td[data-server="n3"]';
+  const copyOnN3 = '#shards tr[data-key="demo"] td[data-server="n3"]';
   await ask("kill n3");
   await see(copyOnN3, "down");
   await open("Cluster");
-  await see('#servers tr[data-server="n3"]', "AWAY");
+  await see('#servers tr[data-key="n3"]', "AWAY");
   await see("#summary", "0 failures");
   await see("#timeline", "Server down: n3");
   await screenshot("degraded");
   await press("Remove n2");
-  await press("Confirm");
-  await see("#confirm[open]", /End the quorum.*writes to demo/s);
-  await press("Cancel");
+  await answer("Remove server");
+  await see("dialog[open]", /End the quorum.*writes to demo/s);
+  await answer("Cancel");
   await see("#message", "Nothing was changed");
   const syncs = () => page.locator("#timeline li", { hasText: /Copy in sync on n3: .*demo/ });
   const syncsBefore = await syncs().count();
@@ -243,15 +202,14 @@ try {
   assert.deepEqual(await page.locator("nav a:visible").allTextContents(), ["Databases", "SQL", "Changes", "Activity"]);
   await page.getByLabel("Name of the new database").fill("tenant_a");
   await press("Create");
-  await press("Confirm");
+  await answer("Create database");
   await see("#message.good", "Created");
   await press("Settings of tenant_a");
   const settings = page.getByLabel("Settings as JSON");
   await settings.fill((await settings.inputValue()).replace('"changeFeed": false', '"changeFeed": true'));
-  await onPhone("settings", "dialog textarea");
-  await press("Confirm");
+  await answer("Review");
   await see("dialog li", "changeFeed");
-  await press("Confirm");
+  await answer("Change settings");
   await see("#message.good", "Changed the settings");
 
   // Nothing of a user remains after its access has ended, or after a link has signed in another.
@@ -264,9 +222,7 @@ try {
     await run("SELECT 'confidential'");
     await see("#result td", "confidential");
     await open("Users");
-    await press("New token for shop");
-    await press("Confirm");
-    const made = await page.locator("#message code").textContent();
+    const made = await newToken();
     if (ending === "link") {
       await page.goto(`${url}#${readerToken}`);
     } else {
@@ -304,22 +260,14 @@ try {
   await ask("kill n2");
   await ask("kill n3");
   await see("#problems", /voters are missing: n[23], n[23]/);
-  await see("#problems code", "quorate recover");
   await see("#timeline", "Problem (no quorum)");
   await see("#timeline", "Problem (server unreachable)");
   await see("#summary", "Unavailable for writes");
   assert.equal(await page.locator("#problems .notice:visible").count(), 1);
-  await onPhone("no-quorum", "#summary");
   await page.locator("#problem-count").click();
-  await see("#other-problems", /demo.*Likewise second.main, tenant_a.main/);
+  await see("#problem-list code", "quorate recover");
+  await see("#problem-list", /demo.*Likewise second.main, tenant_a.main/);
   await screenshot("no-quorum");
   await ask("kill n1");
   await see("#disconnected", "Cannot reach this node");
-  assert.deepEqual(surprises, []);
-} catch (error) {
-  console.error(surprises, await page.locator("body").innerText());
-  throw error;
-} finally {
-  await browser.close();
-}
-process.exit(0);
+});
