@@ -9,6 +9,8 @@ mod commands;
 mod exit;
 mod output;
 #[cfg(test)]
+mod reference;
+#[cfg(test)]
 mod test_support;
 
 use std::process::ExitCode;

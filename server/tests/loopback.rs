@@ -1,11 +1,12 @@
 //! Clusters of real processes on the loopback interface. These tests need no privileges.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_tests::{Lab, Node, eventually};
+use quorate_tests::{Lab, Node, check_reference, eventually, markdown_table};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -184,4 +185,27 @@ fn health(stream: &mut TcpStream) -> String {
     let lines = BufReader::new(stream).lines().map(Result::unwrap);
     let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
     head.chars().take("HTTP/1.1 200".len()).collect()
+}
+
+#[test]
+fn reference_lists_the_metrics_of_a_node() {
+    let lab = Lab::unprivileged();
+    let nodes = cluster(&lab, 1);
+    // The errors are listed only once there is one.
+    try_run(&lab, &nodes[0], &["sql", "demo", "SELECT missing"], "").unwrap_err();
+    let mut socket = TcpStream::connect(nodes[0].http().unwrap()).unwrap();
+    socket
+        .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        .unwrap();
+    let text = std::io::read_to_string(socket).unwrap();
+    let comments = |prefix: &str| {
+        BTreeMap::from_iter(
+            text.lines().filter_map(|line| line.strip_prefix(prefix)?.split_once(' ')),
+        )
+    };
+    let (help, types) = (comments("# HELP quorate_"), comments("# TYPE quorate_"));
+    let rows = help
+        .iter()
+        .map(|(name, help)| [format!("`{name}`"), types[name].to_owned(), (*help).to_owned()]);
+    check_reference("metrics.md", &markdown_table(["Metric", "Type", "Meaning"], rows));
 }

@@ -6,12 +6,12 @@
 //!
 //! To add a condition:
 //!
-//! 1. Declare its data, code, severity and what it blocks in [`cause`].
+//! 1. Declare its data, code, severity, what it blocks and its meaning in [`cause`].
 //! 2. Write its message and next step in [`wording`].
 //! 3. Push it in [`server_checks`] or [`shard_checks`]. Checks run twice a second, so keep those
 //!    for a healthy shard cheap. Report only what this node knows: [`monitor`] sends it to the other
 //!    servers. Whatever makes a shard refuse writes needs a condition whose subject is that shard.
-//! 4. Add its code to the table in `docs/operations/monitoring.md`.
+//! 4. Run `QUORATE_RECORD=1 cargo test reference`, which adds it to the manual.
 
 mod advice;
 pub(crate) mod cause;

@@ -23,14 +23,9 @@ fn healthy(count: usize, settings: &Settings) -> World {
 }
 
 #[test]
-fn every_code_is_documented_with_its_title_and_severity() {
-    let guide = include_str!("../../../../docs/operations/monitoring.md");
-    for ConditionKind { code, title, severity, .. } in Cause::KINDS {
-        let row = format!("| `{code}` | `{title}` | {severity} |");
-        assert_eq!(guide.matches(&row).count(), 1, "monitoring.md needs one row {row}");
-    }
+fn every_code_is_unique() {
     let codes = BTreeSet::from_iter(Cause::KINDS.iter().map(|kind| kind.code));
-    assert_eq!(codes.len(), Cause::KINDS.len(), "codes are unique");
+    assert_eq!(codes.len(), Cause::KINDS.len());
 }
 
 #[test]

@@ -12,6 +12,108 @@ use serde_json::{Value, json};
 
 use super::fields::Fields;
 
+/// One setting of a database.
+#[derive(Debug)]
+pub struct Setting {
+    pub key: &'static str,
+    /// Its description in the manual, with links from `docs/reference`.
+    pub meaning: &'static str,
+    value: fn(&DatabaseRules) -> Value,
+}
+
+/// All settings, in the order of the manual.
+pub const SETTINGS: &[Setting] = &[
+    Setting {
+        key: "copies",
+        meaning: "The [number of copies](../operations/scaling.md) of each shard. Without it, \
+                  every node has one.",
+        value: |it| json!(it.settings.copies),
+    },
+    Setting {
+        key: "maxSize",
+        meaning: "The [quota](../guide/tenants.md#limit-a-database) of each shard, in MB.",
+        value: |it| json!(SqlSettings::of(&it.settings).max_megabytes),
+    },
+    Setting {
+        key: "statementTimeout",
+        meaning: "The time limit of one request's statements, in seconds. Without it, the node's \
+                  `--statement-timeout` applies.",
+        value: statement_timeout,
+    },
+    Setting {
+        key: "changeFeed",
+        meaning: "`true`, or an object with the [settings of the change \
+                  feed](change-feed.md#settings).",
+        value: |it| SqlSettings::of(&it.settings).change_feed.as_ref().map_or(json!(false), feed),
+    },
+    Setting {
+        key: "concurrentTransactions",
+        meaning: "`BEGIN` and `BEGIN IMMEDIATE` act as [`BEGIN \
+                  CONCURRENT`](../guide/transactions.md#concurrent-transactions).",
+        value: |it| json!(SqlSettings::of(&it.settings).concurrent_transactions),
+    },
+    Setting {
+        key: "writeQuorum",
+        meaning: "The copies that must have [a write on disk](../guide/consistency.md#writes): a \
+                  number, `\"majority\"` or `\"all\"`.",
+        value: |it| quorum(it.settings.write_quorum),
+    },
+    Setting {
+        key: "waitForWriteQuorum",
+        meaning: "`false` acknowledges a write once Raft has committed it. A larger `writeQuorum` \
+                  must then only be reachable.",
+        value: |it| {
+            json!(SqlSettings::of(&it.settings).execution_mode != ExecutionMode::Asynchronous)
+        },
+    },
+    Setting {
+        key: "readQuorum",
+        meaning: "More than 1 makes default reads [linearizable](../guide/consistency.md#reads).",
+        value: |it| quorum(it.settings.read_quorum),
+    },
+    Setting {
+        key: "readYourWrites",
+        meaning: "`false` lets default reads be [stale](../guide/consistency.md#stale-reads).",
+        value: |it| json!(it.settings.read_your_writes),
+    },
+    Setting {
+        key: "zone",
+        meaning: "The [zone](../operations/scaling.md#survive-the-loss-of-a-zone) of the owners.",
+        value: |it| json!(it.settings.zone),
+    },
+    Setting {
+        key: "commitInZone",
+        meaning: "Only the copies in that zone vote, so a write [waits for no other \
+                  zone](../operations/scaling.md#commit-within-one-zone).",
+        value: |it| json!(it.settings.commits_in_zone),
+    },
+    Setting {
+        key: "zones",
+        meaning: "Zones for this database, instead of the nodes' `--zone`: `{\"rome\": \
+                  {\"servers\": [\"db1\"]}}`.",
+        value: zones,
+    },
+    Setting {
+        key: "roles",
+        meaning: "The role of each node in this database, by name, with `*` for all others: \
+                  `\"master\"`, the default, or `\"replica\"`. A replica of the cluster is a \
+                  replica in every database.",
+        value: |it| json!(it.settings.roles),
+    },
+    Setting {
+        key: "autoSync",
+        meaning: "If `false`, a node that joins gets its copy only through `quorate sync`.",
+        value: |it| json!(it.settings.auto_deploy),
+    },
+    Setting {
+        key: "shards",
+        meaning: "The [shards](../operations/scaling.md#split-a-database-into-shards) by name. \
+                  Each takes `servers`, `owner`, `writeQuorum`, `readQuorum` and `readYourWrites`. \
+                  The names `internal` and `index` are reserved.",
+        value: shards,
+    },
+];
+
 /// All settings in a response, or in a request those that change. It is untyped, so that a command
 /// shows the keys of a later release and leaves them alone.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -29,42 +131,7 @@ impl TryFrom<Fields> for SettingsJson {
 impl SettingsJson {
     /// Every setting of `rules`, with null for those that are not set.
     pub fn of(rules: &DatabaseRules) -> Self {
-        let settings = &rules.settings;
-        let wildcard = ShardRules {
-            placements: Some(settings.placements.clone()),
-            owner: settings.owner.clone(),
-            ..ShardRules::default()
-        };
-        let shards = rules.shards.iter().map(|(name, rules)| (name.as_str(), shard(rules)));
-        let zones = settings.data_centers.iter().map(|(name, it)| (name, json!({ "servers": it })));
-        let timeout = SqlSettings::of(settings).statement_timeout_ms.map(|ms| match ms % 1000 {
-            0 => json!(ms / 1000),
-            _ => json!(f64::from(ms) / 1000.0),
-        });
-        let entries = [
-            ("writeQuorum", quorum(settings.write_quorum)),
-            (
-                "waitForWriteQuorum",
-                json!(SqlSettings::of(settings).execution_mode != ExecutionMode::Asynchronous),
-            ),
-            ("readQuorum", quorum(settings.read_quorum)),
-            ("readYourWrites", json!(settings.read_your_writes)),
-            ("concurrentTransactions", json!(SqlSettings::of(settings).concurrent_transactions)),
-            ("maxSize", json!(SqlSettings::of(settings).max_megabytes)),
-            ("statementTimeout", json!(timeout)),
-            (
-                "changeFeed",
-                SqlSettings::of(settings).change_feed.as_ref().map_or(json!(false), feed),
-            ),
-            ("copies", json!(settings.copies)),
-            ("zone", json!(settings.zone)),
-            ("commitInZone", json!(settings.commits_in_zone)),
-            ("zones", zones.collect()),
-            ("autoSync", json!(settings.auto_deploy)),
-            ("roles", json!(settings.roles)),
-            ("shards", shards.chain([(WILDCARD, shard(&wildcard))]).collect()),
-        ];
-        Self(entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+        Self(SETTINGS.iter().map(|it| (it.key.to_owned(), (it.value)(rules))).collect())
     }
 
     pub fn get(&self, key: &str) -> Option<&Value> {
@@ -125,6 +192,28 @@ fn diff_values(path: &str, before: &Value, after: &Value, changes: &mut Vec<Stri
         other => other.to_string(),
     };
     changes.push(format!("{path}: {} (was {})", display(after), display(before)));
+}
+
+fn statement_timeout(rules: &DatabaseRules) -> Value {
+    match SqlSettings::of(&rules.settings).statement_timeout_ms {
+        None => Value::Null,
+        Some(ms) if ms % 1000 == 0 => json!(ms / 1000),
+        Some(ms) => json!(f64::from(ms) / 1000.0),
+    }
+}
+
+fn zones(rules: &DatabaseRules) -> Value {
+    rules.settings.data_centers.iter().map(|(name, it)| (name, json!({ "servers": it }))).collect()
+}
+
+fn shards(rules: &DatabaseRules) -> Value {
+    let wildcard = ShardRules {
+        placements: Some(rules.settings.placements.clone()),
+        owner: rules.settings.owner.clone(),
+        ..ShardRules::default()
+    };
+    let named = rules.shards.iter().map(|(name, rules)| (name.as_str(), shard(rules)));
+    named.chain([(WILDCARD, shard(&wildcard))]).collect()
 }
 
 fn feed(feed: &FeedSettings) -> Value {

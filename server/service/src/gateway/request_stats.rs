@@ -98,9 +98,9 @@ impl RequestStats {
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {
-        let help = "Duration of SQL requests from this node's clients";
+        let help = "Duration of SQL requests from this node's clients, by `kind`";
         registry.register_with_unit("request_duration", help, Unit::Seconds, self.seconds.clone());
-        registry.register("request_errors", "Failed SQL requests", self.errors.clone());
+        registry.register("request_errors", "Failed SQL requests, by `code`", self.errors.clone());
         registry.register("slow_requests", "Requests in the slow-query log", self.slow.clone());
     }
 }

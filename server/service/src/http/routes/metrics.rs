@@ -42,9 +42,7 @@ pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> 
     peers::peer_metrics(&mut metrics, configuration.as_deref(), &stats);
     storage::storage_metrics(&mut metrics, &usage);
     transactions::transaction_metrics(&mut metrics, &usage);
-    if let Some(backup) = &view.backup {
-        backup::backup_metrics(&mut metrics, backup);
-    }
+    backup::backup_metrics(&mut metrics, view.backup.as_ref());
     metrics.family(
         "copies",
         "Number of shard copies on this node.",
@@ -100,15 +98,13 @@ impl Metrics {
         Self(Registry::with_prefix("quorate"))
     }
 
-    /// Writes a metric family. A family without samples is omitted rather than reported as zero.
+    /// Writes a metric family. One that has not been measured has no samples, rather than a zero.
     fn family<V>(&mut self, name: &str, help: &str, samples: Samples<V>)
     where
         Family<V>: Collector,
     {
-        if !samples.is_empty() {
-            let family = Family { name: name.to_owned(), help: help.to_owned(), samples };
-            self.0.register_collector(Box::new(family));
-        }
+        let family = Family { name: name.to_owned(), help: help.to_owned(), samples };
+        self.0.register_collector(Box::new(family));
     }
 
     fn encode(&self) -> String {
@@ -163,20 +159,20 @@ fn node_metrics(metrics: &mut Metrics, view: &StatusView, client_metrics: &Clien
     scalar("packets_bad_total", "Malformed packets received.", c.packets_bad);
     let dropped = c.messages_dropped;
     scalar("messages_dropped_total", "Unexpected Raft messages that were dropped.", dropped);
-    scalar("handshakes_refused_total", "Handshakes refused.", c.refused);
+    scalar("handshakes_refused_total", "Handshakes with other nodes that were refused.", c.refused);
     scalar("campaigns_total", "Elections started.", c.campaigns);
     let memory = crate::admission::budget();
     scalar("request_memory_bytes", "Memory of SQL requests in progress.", memory.used() as u64);
-    scalar("request_memory_limit_bytes", "The budget for that memory.", memory.limit() as u64);
-    let help = "Times that a request was refused or paused for lack of that memory.";
+    scalar("request_memory_limit_bytes", "The limit of `--request-memory`.", memory.limit() as u64);
+    let help = "Times that a request was refused or paused for lack of memory for requests.";
     scalar("request_memory_refusals_total", help, memory.refusals());
     scalar("sql_memory_bytes", "Memory that SQLite has allocated.", tenant::sql_memory_used());
-    scalar("sql_memory_limit_bytes", "The budget for that memory.", tenant::sql_memory_limit());
-    scalar("long_queries", "Queries that take turns on the cores.", tenant::long_queries());
+    scalar("sql_memory_limit_bytes", "The limit of `--sql-memory`.", tenant::sql_memory_limit());
+    scalar("long_queries", "Long queries, which share the cores by user.", tenant::long_queries());
     let [clients, requests] =
         [&client_metrics.clients, &client_metrics.requests].map(|n| n.load(Ordering::Relaxed));
     scalar("clients", "Open connections on the client port.", clients);
     scalar("client_requests_total", "Requests received on the client port.", requests);
     let postgres_clients = client_metrics.postgres_clients.load(Ordering::Relaxed);
-    scalar("postgres_clients", "Open connections on the port of --postgres.", postgres_clients);
+    scalar("postgres_clients", "Open connections on the port of `--postgres`.", postgres_clients);
 }

@@ -11,7 +11,7 @@ pub(super) fn condition_metrics(metrics: &mut Metrics, conditions: &[ConditionRe
         let labels = vec![("code", kind.code.to_owned()), ("severity", kind.severity.to_string())];
         (labels, conditions.iter().filter(|condition| condition.code == kind.code).count())
     };
-    let help = "Number of conditions that `quorate status` lists on this node.";
+    let help = "Number of conditions that `quorate status` lists, by `code` and `severity`.";
     metrics.family("conditions", help, Cause::KINDS.iter().map(sample).collect());
     let refuses = |condition: &&ConditionReport| {
         condition.blocks.iter().any(|what| matches!(what, Blocked::Writes | Blocked::Inserts))

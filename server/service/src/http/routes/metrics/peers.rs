@@ -33,7 +33,7 @@ fn replication(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -
     };
     let help = |statistic| {
         format!(
-            "{statistic} time from sending entries until they are durable on the peer, over the \
+            "{statistic} time from sending entries until they are durable on the `peer`, over the \
              last minute."
         )
     };
@@ -41,13 +41,13 @@ fn replication(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -
     metrics.family("replication_latency_average_seconds", &help("Average"), average);
     let worst = per_peer(|peer| peer.average_us().map(|_| seconds(peer.worst_us)));
     metrics.family("replication_latency_worst_seconds", &help("Maximum"), worst);
-    let help = "Age of the oldest entry that the peer has not acknowledged.";
+    let help = "Age of the oldest entry that the `peer` has not acknowledged.";
     metrics.family(
         "replication_waiting_seconds",
         help,
         per_peer(|peer| Some(seconds(peer.waiting_us))),
     );
-    let help = "Entries of this node's shards that the peer has not acknowledged.";
+    let help = "Entries of this node's shards that the `peer` has not acknowledged.";
     let behind = stats.followers.iter().map(|(node, peer)| (label(name(*node)), peer.behind));
     metrics.family("replication_behind_entries", help, behind.collect());
 }
@@ -66,7 +66,7 @@ fn packets(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> St
                 }
             }
             let metric = format!("peer_{direction}_{unit}_total");
-            let help = format!("Traffic {direction} on links between nodes, in {unit}.");
+            let help = format!("Traffic {direction} in {unit}, by `peer` and `kind`.");
             metrics.family(&metric, &help, samples);
         }
     }
@@ -77,15 +77,15 @@ fn links(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> Stri
         let all = stats.traffic.iter();
         all.map(|(node, peer)| (label(name(*node)), value(peer))).collect::<Samples<_>>()
     };
-    let queued = "Packets queued for the peer";
+    let queued = "Packets queued for the `peer`";
     let messages = per_peer(|peer| peer.queued.messages);
     metrics.family("peer_queued_messages", &format!("{queued}."), messages);
     let bytes = per_peer(|peer| peer.queued.bytes);
     metrics.family("peer_queued_bytes", &format!("{queued}, in bytes."), bytes);
-    let dropped = "Packets for the peer that were dropped because the link closed.";
+    let dropped = "Packets for the `peer` that were dropped because the link closed.";
     let messages = per_peer(|peer| peer.dropped.messages);
     metrics.family("peer_dropped_messages_total", dropped, messages);
-    let help = "Links established with the peer, by either side.";
+    let help = "Links established with the `peer`, by either side.";
     metrics.family("peer_links_total", help, per_peer(|peer| peer.links));
 }
 

@@ -13,20 +13,26 @@ const DATABASES_MAX: usize = 50;
 const OTHERS: &str = "(other)";
 
 pub(super) fn storage_metrics(metrics: &mut Metrics, usage: &Usage) {
-    let help = "Size of this node's SQLite files.";
+    let help = "Size of this node's SQLite files and their WALs, by `database`.";
     metrics.family("database_size_bytes", help, by_database(usage, |copy| Some(copy.bytes)));
-    let help = "Committed entries that this node's copies have not applied.";
+    let help = "Committed entries that this node's copies have not applied, by `database`.";
     let lag = by_database(usage, |copy| Some(copy.apply_lag));
     metrics.family("database_apply_lag_entries", help, lag);
-    let help = "Committed entries that the slowest copy lacks, in the shards that this node owns.";
+    let help = "Committed entries that the slowest copy lacks, at the owner, by `database`.";
     let lag = by_database(usage, |copy| copy.replication_lag);
     metrics.family("database_replication_lag_entries", help, lag);
-    if let Some((free, total)) = usage.disk {
-        let help = "Free space on the data directory's file system.";
-        metrics.family("disk_free_bytes", help, vec![(vec![], free)]);
-        let help = "Size of the data directory's file system.";
-        metrics.family("disk_size_bytes", help, vec![(vec![], total)]);
-    }
+    let help = "Free space on the data directory's file system.";
+    metrics.family(
+        "disk_free_bytes",
+        help,
+        Vec::from_iter(usage.disk.map(|(free, _)| (vec![], free))),
+    );
+    let help = "Size of the data directory's file system.";
+    metrics.family(
+        "disk_size_bytes",
+        help,
+        Vec::from_iter(usage.disk.map(|(_, total)| (vec![], total))),
+    );
 }
 
 /// Sums `value` over the shards of each database.
