@@ -308,6 +308,8 @@ counts! {
     UnknownUsersRefused = "unknown-users-refused",
     /// A fault was triggered by a coverage mark.
     Triggers = "triggers",
+    /// A leader was crashed or cut off because a coverage mark was reached.
+    LeadersDeposedAtMark = "leaders-deposed-at-mark",
     /// Entries of a shard's log were read from a disk.
     LogReads = "log-reads",
     /// All servers answered a statistics request.

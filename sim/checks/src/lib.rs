@@ -40,6 +40,7 @@ mod tests;
 pub mod transactions;
 pub mod votes;
 pub mod workloads;
+pub mod write_counts;
 
 pub use backup::{Location, StoredTimeline};
 pub use cluster_config::ReportedConfig;

@@ -189,6 +189,10 @@ pub enum TriggeredAction {
     /// host that reached the mark.
     #[serde(rename = "Order")]
     Request { host: usize, order: OperatorRequest },
+    /// Kills the leader of the `which`th log that is active on the host, wherever that leader runs.
+    CrashLeader { which: usize, power: bool, down: u64 },
+    /// Cuts such a leader off from all other hosts.
+    IsolateLeader { id: u32, which: usize, lasts: u64 },
 }
 
 /// A fault or an operator request.

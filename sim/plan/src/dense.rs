@@ -82,6 +82,7 @@ impl Plan {
         plan.network.give_up_ms = 1_000;
         plan.excess_ppm = 0;
         plan.brief_fault_every_ms = BRIEF_FAULT_EVERY_MS;
+        plan.election_triggers = rng.pick(&[0, 80]);
         plan
     }
 

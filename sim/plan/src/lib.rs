@@ -234,6 +234,8 @@ pub struct Plan {
     pub snapshot_every_ms: u64,
     /// The mean interval between triggers on coverage marks in milliseconds, or 0 for none.
     pub trigger_every_ms: u64,
+    /// The number of triggers that depose a leader when a coverage mark is reached.
+    pub election_triggers: u64,
     /// The cluster-level operator requests.
     pub workload: OperatorPlan,
     /// The databases, engines and direct clients, or `None` if nodes hold no copies.
@@ -399,6 +401,7 @@ impl Plan {
             misplace_every_ms: interval(0x3159, 2_000, 20_000),
             snapshot_every_ms: interval(0x01dd, 2_000, 10_000),
             trigger_every_ms: interval(0xa3b5, 200, 5_000),
+            election_triggers: interval(0xe1ec, 40, 160),
             workload: workload(&mut rng),
             hosts,
         }
@@ -495,7 +498,7 @@ impl Plan {
         plan.faults = FaultPlan::default();
         (plan.shape_every_ms, plan.log_corruption_every_ms) = (0, 0);
         (plan.misplace_every_ms, plan.trigger_every_ms) = (0, 0);
-        plan.snapshot_every_ms = 0;
+        (plan.snapshot_every_ms, plan.election_triggers) = (0, 0);
         plan.workload = OperatorPlan::default();
         (plan.cancels_work, plan.chooses_tie_breakers, plan.placement) = (false, false, None);
         plan
@@ -623,6 +626,7 @@ impl fmt::Display for Plan {
         writeln!(f, "  a misplaced copy every {} ms", self.misplace_every_ms)?;
         writeln!(f, "  a snapshot of a data directory every {} ms", self.snapshot_every_ms)?;
         writeln!(f, "  a trigger on a coverage mark every {} ms", self.trigger_every_ms)?;
+        writeln!(f, "  {} triggers that force an election", self.election_triggers)?;
         write!(f, "  an operator request every {} ms:", self.workload.every_ms)?;
         list(f, &OperatorPlan::KINDS, &self.workload.weights)?;
         match &self.databases {

@@ -128,6 +128,9 @@ impl Profile {
         if let Some(placement) = &mut plan.placement {
             placement.has_faults = is(&[Self::Churn, Self::Disk]);
         }
+        if !is(&[Self::Churn, Self::Client, Self::Transaction]) {
+            plan.election_triggers = 0;
+        }
         if !is(&[Self::Churn]) {
             plan.trigger_every_ms = 0;
             plan.merges.request_every_ms = 0;

@@ -62,6 +62,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.reseed(1, RngStream::Liveness).permanent_faults();
     generator.reseed(0x105e, RngStream::Placement).placement_faults();
     generator.reseed(0x0bad, RngStream::Faults).upgrades();
+    generator.reseed(0xe1ec, RngStream::Faults).elections_at_marks();
     generator.actions
 }
 

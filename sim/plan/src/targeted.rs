@@ -10,7 +10,7 @@ use super::schedule::ActionGenerator;
 use super::{
     Action, DatabaseRequest, FatalRequest, OperatorRequest, ScheduledAction, TriggeredAction,
 };
-use crate::clock::MS;
+use crate::clock::{MS, millis};
 
 /// The kinds of cluster-level operator requests that a trigger can send.
 const TRIGGERED_REQUESTS: [&str; 4] = ["remove", "set-role", "set-registration", "stop"];
@@ -119,6 +119,26 @@ impl ActionGenerator<'_> {
             };
             this.push(at, Action::Trigger { mark, skip, strike });
         });
+    }
+
+    /// Schedules triggers that force an election just when a rare state holds. A run reaches few of
+    /// the marks, so most of these never fire.
+    pub(super) fn elections_at_marks(&mut self) {
+        let timeout = millis(self.plan.timings.election_max) * MS;
+        for _ in 0..self.plan.election_triggers {
+            let at = self.rng.below(self.plan.faults_until.max(1));
+            let ((_, mark), which) = (self.rng.pick(Mark::ALL), self.rng.index(8));
+            let strike = if self.rng.one_in(2) {
+                let (power, down) = (self.rng.one_in(2), self.rng.between(1, 1_000) * MS);
+                TriggeredAction::CrashLeader { which, power, down }
+            } else {
+                let id = self.next_partition_id;
+                self.next_partition_id += 1;
+                let lasts = self.rng.between(timeout, 2 * timeout);
+                TriggeredAction::IsolateLeader { id, which, lasts }
+            };
+            self.push(at, Action::Trigger { mark, skip: 0, strike });
+        }
     }
 
     fn triggered_request(&mut self) -> TriggeredAction {

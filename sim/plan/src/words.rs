@@ -211,6 +211,12 @@ impl Words<'_> {
             TriggeredAction::Pause { lasts } => {
                 format!("{victim} is paused for {}", duration(lasts))
             }
+            TriggeredAction::CrashLeader { power, down, .. } => {
+                crash(&format!("the leader of {victim}"), power, down)
+            }
+            TriggeredAction::IsolateLeader { lasts, .. } => {
+                format!("the leader of {victim} is cut off for {}", duration(lasts))
+            }
             TriggeredAction::Request { host, ref order } => {
                 request(&self.host(host), order, &|_| victim.to_owned())
             }

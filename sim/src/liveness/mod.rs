@@ -67,7 +67,7 @@ mod tests {
             "world",
             "backups clients console convergence damage deliver engines faults follow_up host \
              interactive layouts leadership mod operator outputs placement poison process recovery \
-             restores space streams votes wall_clocks",
+             restores safeguards space streams triggers votes wall_clocks",
         ),
         ("world/failover", "faults liveness server"),
     ];

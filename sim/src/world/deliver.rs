@@ -35,6 +35,10 @@ impl World {
             return Ok(());
         }
         self.last_active_host = host;
+        if let Input::Cluster(ClusterInput::Packet { link, bytes }) = &input {
+            self.note_received(host, *link, bytes);
+        }
+        let host_state = &mut self.hosts[host];
         let local = host_state.clock.local(self.now);
         let (Some(node), Some(dir)) = (host_state.node.as_mut(), host_state.dir) else {
             return Ok(());
@@ -70,7 +74,7 @@ impl World {
                 self.observe_config_log(host, false)?;
                 self.observe_shards(host, false)?;
                 self.observe_leaderships(host)?;
-                self.run_deferred_checks(host)?;
+                self.run_deferred_checks(host, false)?;
                 let down = self.rng.fault.between(1, 3_000) * 1_000_000;
                 return self.kill(host, false, Some(down));
             }
@@ -83,10 +87,14 @@ impl World {
         self.check_bound(host, "outputs for one input", outputs, OUTPUTS_MAX)?;
         // A node that has stopped submits no more writes, so its disk may lag behind its in-memory
         // state.
-        self.observe_config_log(host, self.stopped[host].is_none())?;
-        self.observe_shards(host, self.stopped[host].is_none())?;
+        let all_outputs_done = self.stopped[host].is_none();
+        self.observe_config_log(host, all_outputs_done)?;
+        self.observe_shards(host, all_outputs_done)?;
         self.observe_leaderships(host)?;
-        self.run_deferred_checks(host)?;
+        self.run_deferred_checks(host, all_outputs_done)?;
+        if all_outputs_done {
+            self.check_verdicts_stored(host)?;
+        }
         self.observe_executions(host);
         self.push_layout(host);
         self.finish_if_stopped(host)?;

@@ -118,6 +118,6 @@ impl World {
         self.fingerprint.word(0x480 + host as u64);
         self.counts.add(Count::DirectReads);
         self.execute_output(host, Output::SqlReply { id, response }, false)?;
-        self.run_deferred_checks(host)
+        self.run_deferred_checks(host, true)
     }
 }

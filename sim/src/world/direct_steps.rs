@@ -61,7 +61,7 @@ impl World {
         };
         self.fingerprint.word(0x4c0 + host as u64);
         self.execute_output(host, Output::SqlReply { id, response }, false)?;
-        self.run_deferred_checks(host)
+        self.run_deferred_checks(host, true)
     }
 
     /// Makes the engine call of a step, unless that is cut short.

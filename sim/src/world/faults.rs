@@ -25,8 +25,8 @@ use crate::trace::{trace_event, trace_host};
 use crate::view::TraceEvent;
 
 impl World {
-    pub(super) fn perform_action(&mut self, index: usize) -> CheckResult {
-        let action = match self.schedule[index].action.clone() {
+    pub(super) fn perform_action(&mut self, action: Action) -> CheckResult {
+        let action = match action {
             Action::IsolateLeader { id, which, sends, hears, lasts } => {
                 let Some(host) = self.leader_of(which) else { return Ok(()) };
                 let (leader, all) = (1 << host, u32::MAX);

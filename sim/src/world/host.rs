@@ -72,6 +72,10 @@ pub(crate) struct Host {
     /// For each peer, the appends before a keepalive that the node may not have stored yet, and the
     /// time at which it arrived.
     pub witnessing: BTreeMap<NodeId, (u64, u64)>,
+    /// The write counts that this process knows of.
+    pub write_counts: super::safeguards::WriteCounts,
+    /// The sleeping shards for which this process answers shared heartbeats.
+    pub answered_sleepers: super::safeguards::AnsweredSleepers,
     /// The generation that the node last recorded as the live copy of each shard.
     pub live_generations: BTreeMap<LogId, Generation>,
     /// The engine of each open copy.

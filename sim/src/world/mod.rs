@@ -46,6 +46,7 @@ mod recovery_backups;
 mod refusals;
 mod reports;
 mod restores;
+mod safeguards;
 mod sessions;
 mod snapshot_reads;
 mod space;
@@ -404,7 +405,9 @@ impl World {
                 self.complete_log_read(dir, process, log, read)?
             }
             SimEvent::Failover(event) => self.handle_failover_event(event)?,
-            SimEvent::Scheduled(index) => self.perform_action(index)?,
+            SimEvent::Scheduled(index) => {
+                self.perform_action(self.schedule[index].action.clone())?
+            }
             SimEvent::Heal(id) => {
                 self.network.partitions.heal(id);
                 trace_event!(self, TraceEvent::Healed(id), "partition {id} is healed");

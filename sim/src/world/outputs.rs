@@ -8,7 +8,7 @@ use quorate_node::ClusterInput;
 use quorate_node::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_node::engine::SqlLimits;
 use quorate_node::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
-use quorate_node::shard::CopyHash;
+use quorate_node::shard::{CopyHash, StageId};
 use quorate_node::sql::{IdempotencyKey, Op, SessionId};
 use quorate_node::stats::Traffic;
 use quorate_node::transfer::CopyMessage;
@@ -30,10 +30,10 @@ use super::owner_commands::{is_owner_command, restore_as_write};
 use super::{ProcessId, SimEvent, World};
 use crate::checks::copies::OnlineGrant;
 use crate::checks::transactions::{Ending, Transcript};
-use crate::checks::votes;
 use crate::checks::workloads::RequestRecord;
 use crate::checks::{DIALS_MAX, PENDING_MAX, RequestKey, check_bound};
 use crate::checks::{OperationIntent, ShardKey};
+use crate::checks::{votes, write_counts};
 use crate::counts::Count;
 use crate::disk::{Batch, DirId, Directory, LogChange};
 use crate::network::{LinkRef, Side, StreamPacket};
@@ -82,6 +82,10 @@ pub(super) enum DeferredCheck {
     FreshRead(FreshRead, Index),
     /// The consumer of a change feed with this index has received a reply.
     FeedReply(usize, quorate_node::sql::Reply),
+    /// The node has sent a keepalive.
+    Keepalive,
+    /// The node has confirmed that it holds the file of a restore.
+    Staged(LogId, StageId),
 }
 
 /// The time that the transport takes to report its traffic counters.
@@ -231,6 +235,7 @@ impl World {
             _ => None,
         });
         let cluster = new_cluster.unwrap_or(self.disks.get(dir).written_log.cluster);
+        write_counts::check_batch(self.disks.get(dir), &ops)?;
         let mut released = std::collections::BTreeSet::new();
         for op in &ops {
             let directory = self.disks.get(dir);
@@ -368,8 +373,12 @@ impl World {
         let switches_copy = batch.is_some_and(|batch| batch.ops.iter().any(records_live_copy));
         let appends = self.disks.get(dir).appends;
         let Some((id, grown)) = self.disks.get_mut(dir).sync() else { return Ok(()) };
-        if self.disks.get(dir).appends > appends && !self.hosts[process.host].paused {
-            self.hosts[process.host].appends_synced = self.disks.get(dir).appends;
+        let (host, directory) = (&mut self.hosts[process.host], self.disks.get(dir));
+        if !host.paused {
+            host.write_counts.synced = directory.durable.write_count;
+            if directory.appends > appends {
+                host.appends_synced = directory.appends;
+            }
         }
         if !grown.is_empty() {
             let directory = self.disks.get(dir);
@@ -463,7 +472,11 @@ impl World {
                 bytes.len()
             )
         })?;
-        let appends = if kind == PacketKind::Alive { self.hosts[host].appends_synced } else { 0 };
+        let mut appends = 0;
+        if kind == PacketKind::Alive {
+            appends = self.hosts[host].appends_synced;
+            self.defer(DeferredCheck::Keepalive);
+        }
         let packet = StreamPacket { pre_vote, appends, trace_id, bytes };
         self.network.send(&mut self.queue, self.now, id, packet);
         Ok(())
@@ -504,6 +517,7 @@ impl World {
         }
         self.track_raft_messages((host, self.disks.get(dir).node), (other.host, to), &packet)?;
         self.track_forwarded_packet(host, link, side, &packet)?;
+        self.check_sent_safeguards(host, (link.id(side), to), &packet)?;
         let pre_vote = matches!(
             packet,
             Packet::Cluster(ClusterPacket::Raft {
@@ -613,7 +627,11 @@ impl World {
     }
 
     /// Runs the checks that were deferred until all outputs of an input were executed.
-    pub(super) fn run_deferred_checks(&mut self, host: usize) -> CheckResult {
+    pub(super) fn run_deferred_checks(
+        &mut self,
+        host: usize,
+        all_outputs_done: bool,
+    ) -> CheckResult {
         if self.deferred_checks.is_empty() {
             return Ok(());
         }
@@ -627,6 +645,12 @@ impl World {
                     self.checks.check_configuration(node, reported, &config)?;
                 }
                 DeferredCheck::Permit(log) => self.check_permit(host, log)?,
+                // A node that crashes between two outputs may not have submitted its writes.
+                DeferredCheck::Keepalive if !all_outputs_done => {}
+                DeferredCheck::Keepalive => self.check_marks_stored(host)?,
+                DeferredCheck::Staged(log, stage) => {
+                    self.check_stage_is_durable(host, log, stage)?
+                }
                 DeferredCheck::Import(log, base) => {
                     let Some(cluster) = cluster else { continue };
                     self.checks.check_import(node, (cluster, log), &base)?;

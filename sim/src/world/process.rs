@@ -136,6 +136,8 @@ impl World {
         host_state.file_calls.clear();
         host_state.links.clear();
         host_state.appends_synced = 0;
+        host_state.answered_sleepers.clear();
+        host_state.write_counts = Default::default();
         host_state.witnessing.clear();
         host_state.reported_config = ReportedConfig::default();
         host_state.dials = 0;

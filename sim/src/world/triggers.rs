@@ -7,8 +7,8 @@ use quorate_node::marks::Mark;
 use super::World;
 use crate::counts::Count;
 use crate::outcome::CheckResult;
-use crate::plan::TriggeredAction;
 use crate::plan::words::Words;
+use crate::plan::{Action, TriggeredAction};
 use crate::trace::trace_host;
 
 /// A trigger that has not fired yet.
@@ -71,8 +71,35 @@ impl World {
                 TriggeredAction::Request { host: receiver, order } => {
                     self.send_operator_request(receiver, order.with_target(host))?
                 }
+                TriggeredAction::CrashLeader { which, power, down } => {
+                    let Some(leader) = self.active_leader(host, which) else { continue };
+                    self.perform_action(Action::Crash { hosts: 1 << leader, power, down })?;
+                }
+                TriggeredAction::IsolateLeader { id, which, lasts } => {
+                    let Some(leader) = self.active_leader(host, which) else { continue };
+                    let (from, to) = (1 << leader, u32::MAX);
+                    let (both, datagrams, streams) = (true, true, true);
+                    let cut = Action::Partition { id, from, to, both, datagrams, streams, lasts };
+                    self.perform_action(cut)?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// The host that leads the `which`th log that is active on `host`. A mark does not name its log,
+    /// but comes from one of these. Shards have most marks, so they get most values of `which`.
+    fn active_leader(&mut self, host: usize, which: usize) -> Option<usize> {
+        let node = self.node(host)?;
+        let shards = node.shards().filter(|(log, _)| !node.is_shard_dormant(*log));
+        let shards = Vec::from_iter(shards.map(|(_, shard)| shard.log()));
+        let raft = match which.checked_rem(shards.len()) {
+            Some(index) if which > 0 => shards[index],
+            _ => node.configuration_log()?,
+        };
+        let leader = raft.leader()?;
+        let (leader, _) = self.running().find(|(_, node)| node.id() == leader)?;
+        self.counts.add(Count::LeadersDeposedAtMark);
+        Some(leader)
     }
 }

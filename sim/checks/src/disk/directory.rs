@@ -176,6 +176,11 @@ impl Directory {
         self.pending.push_back(batch);
     }
 
+    /// The operations of the pending batches, newest first.
+    pub fn pending_ops(&self) -> impl Iterator<Item = &StorageOp> {
+        self.pending.iter().rev().flat_map(|batch| batch.ops.iter().rev())
+    }
+
     /// Makes the oldest pending batch durable. Returns its id and the shard logs that it appended
     /// to.
     pub fn sync(&mut self) -> Option<(PersistId, Vec<LogId>)> {

@@ -32,7 +32,7 @@ impl Disks {
     }
 
     /// The directory that currently represents `node`, that is, the one that is not retired.
-    pub(crate) fn current_of(&self, node: NodeId) -> Option<&Directory> {
+    pub fn current_of(&self, node: NodeId) -> Option<&Directory> {
         self.dirs.iter().rev().find(|d| d.node == node && d.retired.is_none())
     }
 
