@@ -62,7 +62,7 @@ async function undo(shard, body) {
   if (plan.conflicts.length === 0) return plan;
   const more = plan.conflicts.length > CONFLICTS_SHOWN ? [`and ${plan.conflicts.length - CONFLICTS_SHOWN} more`] : [];
   const lines = [...plan.conflicts.slice(0, CONFLICTS_SHOWN), ...more];
-  throw new Error(["Nothing was changed, because of these conflicts:", ...lines, "Change those rows, or leave a table out."].join("\n"));
+  throw new Error(["Nothing was changed, because of these conflicts:", ...lines, "If you still want to undo the transaction, resolve them first."].join("\n"));
 }
 
 /**
@@ -81,7 +81,7 @@ function question(shard, transaction) {
     h("p", {}, `Committed at ${time} by ${author(transaction)}.`, isWhole && " Its log entry may hold several transactions, which are undone together."),
     changes(transaction),
     boxes.size > 1 && h("p", {}, [...boxes].map(([name, input]) => h("label", {}, input, ` Undo the changes to ${name}`))),
-    h("p", {}, h("label", {}, removes, " Also delete the rows that it inserted")),
+    Object.values(transaction.tables).some((rows) => rows.inserted > 0) && h("p", {}, h("label", {}, removes, " Also delete the rows that it inserted")),
   ];
   const run = async () => {
     const chosen = [...boxes.keys()].filter((name) => boxes.get(name)?.checked);
@@ -92,7 +92,7 @@ function question(shard, transaction) {
       [it.reinserted, it.reverted, it.removed, it.kept].map((number) => h("td", {}, number.toLocaleString("en")))));
     return ask({
       title: `Write these rows to ${shardName(shard)}?`,
-      content: [table(["Table", "Put back", "Set back", "Deleted", "New rows kept"], rows), h("p", {}, "There are no conflicts. All later work stays.")],
+      content: [table(["Table", "Put back", "Set back", "Deleted", "New rows kept"], rows), h("p", {}, `This undoes transaction ${id}. It never overwrites later work.`)],
       verb: "Undo transaction",
       dismiss: "Back",
       async run() {
@@ -118,7 +118,7 @@ function list(shard, { transactions, omitted, gaps, begins }) {
       h("td", { class: "wrap" }, changes(transaction)), h("td", { class: "actions" }, button));
   });
   const older = omitted > 0 ? [`${count(omitted, "older transaction")} not shown; narrow the search`] : [];
-  const empty = `No transaction matches. ${begins ? `The backup begins at ${begins}, and a write reaches it within seconds.` : "The backup has no snapshot yet."}`;
+  const empty = `No transaction matches; check the table's name and the period. ${begins ? `The backup begins at ${begins}, and a write reaches it within seconds.` : "The backup has no snapshot yet."}`;
   return [...[...gaps, ...older].map((text) => h("p", { class: "warn" }, text)),
     rows.length > 0 ? table(["ID", "Time", "User", "Changes", ""], rows) : h("p", { class: "muted" }, empty)];
 }

@@ -114,7 +114,7 @@ pub enum WriteError {
 }
 
 /// Runs the `undo` of the transaction `id` in one transaction of the live database. Rolls that back unless it
-/// `commits` and there are no conflicts.
+/// `commits` and there are no conflicts. Returns `undo` too, so that it can run after a dry run.
 ///
 /// # Errors
 /// A request has failed, or the restored files cannot be read.
@@ -122,7 +122,7 @@ pub async fn write(
     (id, undo): (String, Undo),
     commits: bool,
     transport: impl Transport + Send + 'static,
-) -> Result<UndoView, WriteError> {
+) -> Result<(UndoView, Undo), WriteError> {
     let mut live = Live { runtime: Handle::current(), transport, sql: Connection::default() };
     // The old rows are read from files between the requests.
     let work = tokio::task::spawn_blocking(move || {
@@ -132,13 +132,8 @@ pub async fn write(
         let conflicts = Vec::from_iter(
             conflicts.iter().map(|(subject, problem)| format!("{subject} {problem}")),
         );
-        Ok(UndoView {
-            id,
-            applied: commits && conflicts.is_empty(),
-            tables: undo.tables(),
-            conflicts,
-            renumbered,
-        })
+        let applied = commits && conflicts.is_empty();
+        Ok((UndoView { id, applied, tables: undo.tables(), conflicts, renumbered }, undo))
     });
     work.await
         .unwrap_or(Err(

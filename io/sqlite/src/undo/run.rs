@@ -31,6 +31,7 @@ const RAISE_COUNTER: [&str; 2] = [
 
 const CHANGED: &str = "has been changed or deleted since";
 const REUSED: &str = "has a key or a unique value that another row now uses";
+const RESTORED: &str = "already has its old values, as if the transaction had been undone before";
 
 /// The reasons why the transaction must be rolled back, each as a subject and the rest of its sentence.
 pub type Conflicts = Vec<(String, &'static str)>;
@@ -157,8 +158,10 @@ impl Undo {
                 }
             })
         })?;
-        for (_, key) in changed {
-            outcome.conflicts.push((table.name_of(&new(key)?), CHANGED));
+        let restored = self.are_restored(table, execute, changed.iter().map(|it| it.0))?;
+        for ((_, key), is_restored) in changed.into_iter().zip(restored) {
+            let problem = if is_restored { RESTORED } else { CHANGED };
+            outcome.conflicts.push((table.name_of(&new(key)?), problem));
         }
         let mut reused = write_each(execute, returning, |key| Ok(table.insert(old(key)?)))?;
         // Only now, so that no row takes the rowid of another that returns.
@@ -169,10 +172,31 @@ impl Undo {
                 outcome.renumbered.insert(table.name.clone(), count - reused.len());
             }
         }
-        for key in reused {
-            outcome.conflicts.push((table.name_of(&old(key)?), REUSED));
+        let restored = self.are_restored(table, execute, reused.iter().copied().map(Some))?;
+        for (key, is_restored) in reused.into_iter().zip(restored) {
+            let problem = if is_restored { RESTORED } else { REUSED };
+            outcome.conflicts.push((table.name_of(&old(key)?), problem));
         }
         Ok(())
+    }
+
+    /// For each conflicting row, given by its old key, whether the live table has it with its old values.
+    /// A user who gave such a row another key would duplicate it. The test deletes the row, which is
+    /// rolled back because of the conflict.
+    fn are_restored<'a, E: From<UndoError>>(
+        &self,
+        table: &Table,
+        execute: &mut impl FnMut(Vec<Statement>) -> Result<Vec<Rows>, E>,
+        old_keys: impl Iterator<Item = Option<&'a Key>>,
+    ) -> Result<Vec<bool>, E> {
+        let old_keys = Vec::from_iter(old_keys);
+        let mut restored = Vec::from_iter(old_keys.iter().map(Option::is_some));
+        let existed = old_keys.into_iter().enumerate().filter_map(|(at, key)| Some((at, key?)));
+        let delete = |(_, key): &(usize, &Key)| Ok(table.delete(row(table, &self.before, key)?));
+        for (different, _) in write_each(execute, existed, delete)? {
+            restored[different] = false;
+        }
+        Ok(restored)
     }
 
     /// The number of rows without a parent that the undo could add to, by child and parent table.

@@ -149,6 +149,22 @@ fn entry_without_labels_loses_none_of_its_new_rows() {
 }
 
 #[test]
+fn second_undo_is_told_from_a_reused_key() {
+    for setup in KEYS.map(with_rows) {
+        for (mistake, first_undo) in [
+            ("DELETE FROM t WHERE k = 2", "INSERT INTO t(k, v) VALUES (2, 'b')"),
+            ("UPDATE t SET v = 'x' WHERE k = 2", "UPDATE t SET v = 'b' WHERE k = 2"),
+        ] {
+            let refusal = undo(&setup, &[mistake], first_undo, ROWS).unwrap_err();
+            assert!(
+                refusal.starts_with("t (k = 2) already has its old values"),
+                "{setup}: {refusal}"
+            );
+        }
+    }
+}
+
+#[test]
 fn reused_keys_and_changed_rows_are_named() {
     for setup in KEYS.map(with_rows) {
         let reused =

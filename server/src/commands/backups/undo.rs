@@ -23,7 +23,7 @@ use crate::output::terminal::{self, confirm};
 use crate::output::{print, print_json, table};
 
 /// A refusal names at most this many rows.
-const CONFLICTS_SHOWN_MAX: usize = 100;
+const CONFLICTS_SHOWN_MAX: usize = 20;
 /// How often the store is listed again for an entry that it lacks, once a second.
 const POLLS: u32 = 5;
 
@@ -80,11 +80,16 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
     } else {
         print(&plan)?
     }
-    if !args.yes && !args.dry_run {
+    let run = |undo, commits| {
+        let work = write((place.to_string(), undo), commits, Link(client.clone()));
+        runtime.block_on(work).map_err(|error| failure(error, &client))
+    };
+    // Without --yes, the first run only checks, so that the user is not asked about a plan that fails.
+    let (mut result, undo) = run(undo, args.yes)?;
+    if !args.yes && !args.dry_run && result.conflicts.is_empty() {
         confirm(&format!("write these rows to {database}?"), "pass --yes to carry out this plan")?;
+        (result, _) = run(undo, true)?;
     }
-    let work = write((place.to_string(), undo), !args.dry_run, Link(client.clone()));
-    let result = runtime.block_on(work).map_err(|error| failure(error, &client))?;
     for (table, count) in &result.renumbered {
         eprintln!(
             "note: newer rows use the hidden rowid of {count} of the rows of {}. These keep their primary key, and \
@@ -159,8 +164,8 @@ fn refusal(database: &str, place: LogPlace, conflicts: &[String]) -> Failure {
             &format!("\n  and {} more, which --json lists", conflicts.len() - CONFLICTS_SHOWN_MAX);
     }
     Failure::Refused(format!(
-        "transaction {place} cannot be undone; nothing was changed:{lines}\nChange these rows and run the \
-         command again, or leave a table out with --table. `quorate restore {database} --before {place} --as NAME` \
+        "transaction {place} cannot be undone; nothing was changed:{lines}\nIf you still want to undo it, \
+         change these rows and run the command again, or leave a table out with --table. `quorate restore {database} --before {place} --as NAME` \
          shows the old rows"
     ))
 }

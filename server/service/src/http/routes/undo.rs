@@ -107,7 +107,7 @@ pub(crate) async fn undo(
         read_backup(&app, (&database, shard.as_deref()), identity, plan).await?;
     let shard = LiveShard { backend: Backend::Node(app.node.clone(), principal), database, shard };
     match undo::write((place.to_string(), plan), !dry_run, shard).await {
-        Ok(view) => Ok(Json(view)),
+        Ok((view, _)) => Ok(Json(view)),
         Err(WriteError::Sql(ConnectionError::Request(error))) => {
             Err(shard_error_response(&app, &error))
         }
