@@ -78,7 +78,8 @@ pub fn recovery(advice: &RecoveryAdvice) -> String {
             damaged.join(", ")
         )
     } else if wiped.is_empty() {
-        "Restart the missing servers. If their data is permanently lost".to_owned()
+        "Restart the missing servers, or check this node's network if they are running. If their data \
+         is permanently lost".to_owned()
     } else {
         format!(
             "{} restarted with an empty data directory and cannot vote. Unless enough voters \

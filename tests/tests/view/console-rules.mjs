@@ -236,7 +236,7 @@ await test(async () => {
   await ask("kill n3");
   await see("#health", /Warning: no database is down, but n3 is down.*Start it/);
   await ask("kill n2");
-  await see("#health", /Critical: writes to 3 databases fail/);
+  await see("#health", /Critical: requests to 3 databases fail/);
   await see("#timeline", /Problem \(server unreachable\): n2/);
   await checkReadable("no-quorum");
   assert.equal(await page.locator("#timeline li", { hasText: /Resolved \(server/ }).count(), 0);

@@ -165,7 +165,7 @@ impl Inspector<'_> {
                  the first of a new cluster",
             ),
             BootstrapBlocker::MajorityUnreachable => Some(
-                "a new cluster needs a majority of the listed servers, and too few are reachable; \
+                "no cluster has answered yet, and a new one needs a majority of the listed servers; \
                  start them, and check their ports and the firewall. If fewer servers exist, start \
                  each with --expect and their number",
             ),

@@ -46,7 +46,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             "Start any servers that are down; it stops by itself when it is no longer needed".into(),
         ),
         Cause::NoQuorum { details } => (
-            format!("{details}. Nothing can be changed"),
+            format!("{details}. Servers, databases and users cannot be changed"),
             match (&details.advice, details.missing.is_empty()) {
                 (Some(advice), _) => wording::recovery(advice),
                 (None, true) => "If this persists, check the network between the voters and the \
@@ -116,8 +116,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             "If this persists and its log is not damaged, check that it can reach the coordinator".to_owned(),
         ),
         Cause::MergePending => (
-            format!("{subject} is joining another cluster, which may replace its databases"),
-            "Wait; this ends within seconds if no other cluster responds".to_owned(),
+            format!("{subject} is checking whether a cluster has newer copies of its databases"),
+            "Wait; this takes seconds, and changes nothing unless there is such a cluster".to_owned(),
         ),
         Cause::ServersExpected { missing, expected } => (
             format!("{missing} of the {expected} expected servers have never joined"),

@@ -7,7 +7,7 @@ use std::fmt;
 use quorate_node::{Blocked, ConditionReport, Severity, State};
 use serde::Serialize;
 
-use super::view::{RESTORING, ServerHealth, StatusView};
+use super::view::{RESTORING, ServerHealth, ServerView, StatusView};
 use crate::escape::printable;
 
 /// The state of a cluster, as one node sees it.
@@ -61,7 +61,10 @@ fn assess(view: &StatusView) -> (Health, String) {
         }
         _ if view.restoring => (Health::Critical, format!("{RESTORING}.")),
         Some(it) if it.severity == Severity::Warning => {
-            let effect = outage.unwrap_or_else(|| "no database is down, but ".to_owned());
+            let effect = outage.unwrap_or_else(|| match view.state {
+                State::Member => "no database is down, but ".to_owned(),
+                state => format!("this node is {state}; "),
+            });
             (Health::Warning, effect + &advice(it))
         }
         Some(it) => (Health::Wait, advice(it)),
@@ -70,12 +73,29 @@ fn assess(view: &StatusView) -> (Health, String) {
             (Health::Wait, format!("this node is {}.", view.state))
         }
         None => match (down, view.warnings.first()) {
+            (Some(server), _) if server.answering => {
+                (Health::Wait, "this node is returning to the cluster.".to_owned())
+            }
             (Some(server), _) => (Health::Wait, format!("{} does not respond.", server.name)),
             (None, Some(warning)) => {
                 (Health::Warning, format!("everything works, but note this. {warning}"))
             }
-            (None, None) => (Health::Ok, "everything works.".to_owned()),
+            (None, None) => (Health::Ok, format!("everything works.{}", missing_failover(view))),
         },
+    }
+}
+
+/// Why a working cluster of several nodes would not hide the loss of one, if that is so.
+fn missing_failover(view: &StatusView) -> &'static str {
+    let is_closed = |it: &ServerView| {
+        !it.address.ip().is_loopback() && it.client.is_none_or(|port| port.ip().is_loopback())
+    };
+    if view.quorum.voters == 2 {
+        " Add a third node, because writes now need both."
+    } else if view.servers.len() > 1 && view.servers.iter().all(is_closed) {
+        " To let clients fail over, open each node's client port with `--client :2424`."
+    } else {
+        ""
     }
 }
 
@@ -94,9 +114,13 @@ fn outage(conditions: &[ConditionReport]) -> Option<String> {
     let names = conditions.iter().filter(refuses).filter_map(|it| it.database.as_deref());
     let names = BTreeSet::from_iter(names);
     let name = *names.first()?;
+    let stops_reads = conditions.iter().filter(refuses).any(|it| {
+        it.blocks.iter().any(|what| matches!(what, Blocked::Reads | Blocked::LinearizableReads))
+    });
+    let kind = if stops_reads { "requests" } else { "writes" };
     Some(match names.len() {
         1 if conditions[0].database.as_deref() == Some(name) => String::new(),
-        1 => format!("writes to {name} fail; "),
-        count => format!("writes to {count} databases fail; "),
+        1 => format!("{kind} to {name} fail; "),
+        count => format!("{kind} to {count} databases fail; "),
     })
 }

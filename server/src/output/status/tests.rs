@@ -103,6 +103,7 @@ fn internals_appear_only_on_request() {
 fn first_line_says_whether_everything_works_and_what_to_do_first() {
     let mut healthy = view();
     healthy.servers.pop();
+    healthy.servers.iter_mut().for_each(|server| server.client = Some(server.address));
     let line = |view: &StatusView, conditions: &[&Condition]| {
         let conditions = conditions.iter().map(|it| it.report()).collect();
         render(&StatusView { conditions, ..view.clone() }, PLAIN, PIPE)
@@ -128,6 +129,11 @@ fn first_line_says_whether_everything_works_and_what_to_do_first() {
     assert_eq!(line(&healthy, &[]), "OK: everything works.");
     assert_eq!(line(&healthy, &[&awaited]), "OK: everything works.");
     assert_eq!(line(&view(), &[]), "WAIT: db3 does not respond.");
+    let mut closed = healthy.clone();
+    closed.servers.iter_mut().for_each(|server| server.client = None);
+    assert!(line(&closed, &[]).starts_with("OK: everything works. To let clients fail over"));
+    closed.quorum.voters = 2;
+    assert!(line(&closed, &[]).starts_with("OK: everything works. Add a third node"));
     assert!(
         line(&healthy, &[&awaited, &of_shard("new", Cause::ShardStarting)])
             .starts_with("WAIT: new/main is")
@@ -145,11 +151,11 @@ fn first_line_says_whether_everything_works_and_what_to_do_first() {
     );
     assert!(
         line(&view(), &[&full, &shop])
-            .starts_with("CRITICAL: writes to shop fail; the disk of db3")
+            .starts_with("CRITICAL: requests to shop fail; the disk of db3")
     );
     assert!(
         line(&view(), &[&blog, &shop])
-            .starts_with("CRITICAL: writes to 2 databases fail; blog/main")
+            .starts_with("CRITICAL: requests to 2 databases fail; blog/main")
     );
     assert!(
         line(&StatusView { restoring: true, ..view() }, &[&away])

@@ -346,7 +346,7 @@ fn quorum_is_lost(lab: &Lab) {
     run(lab, "ssh db1 quorate verify shop").assert(0, &[]);
     crash(lab, &["db2", "db3"]);
     replace_disks(lab, &["db2"]);
-    let at_survivor = await_advice(lab, advice("db1", "Nothing can be changed", "recover"));
+    let at_survivor = await_advice(lab, advice("db1", "cannot be changed", "recover"));
     let at_newcomer = advice("db2", "cannot join", "recover");
     assert_eq!(await_advice(lab, at_newcomer), at_survivor);
     recover(lab, at_newcomer, KEY);
