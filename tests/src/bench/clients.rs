@@ -22,10 +22,12 @@ pub(crate) struct Options {
     rounds: usize,
 }
 
-/// The node to kill.
+/// The node that fails.
 #[derive(Clone, Copy)]
 enum Victim {
     Owner,
+    /// The owner stops responding, as after a power failure.
+    FrozenOwner,
     /// The node that the first client is connected to.
     Connected,
 }
@@ -45,6 +47,7 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     let sticky = format!("{url}&strategy=sticky");
     for (label, victim, url) in [
         ("longest write after kill -9 of the owner", Victim::Owner, &url),
+        ("longest write after a freeze of the owner", Victim::FrozenOwner, &url),
         ("longest write after kill -9 of the client's node", Victim::Connected, &sticky),
     ] {
         let stalls = (0..options.rounds).map(|_| stall_ms(lab, &mut cluster.nodes, url, victim));
@@ -82,14 +85,16 @@ fn propagation(nodes: &[Node], listeners: Vec<Client>, rounds: usize) {
     report::row("layouts delivered", arrivals.iter().map(rate), "/s", "");
 }
 
-/// Kills a node while eight clients write, and returns the longest write latency.
+/// Kills or freezes a node while eight clients write, and returns the longest write latency.
 fn stall_ms(lab: &Lab, nodes: &mut [Node], url: &str, victim: Victim) -> f64 {
     let clients = connect(vec![url.to_owned(); 8]);
     // A client may move to another node on its first write.
     block_on(Writer::Native(clients[0].clone()).write()).expect("write");
     let layout = clients[0].layout();
     let id = match victim {
-        Victim::Owner => layout.shard("bench", None).and_then(|shard| shard.owner),
+        Victim::Owner | Victim::FrozenOwner => {
+            layout.shard("bench", None).and_then(|shard| shard.owner)
+        }
         Victim::Connected => clients[0].view().current_server,
     };
     let name = layout.name_of(id.expect("the client knows the node"));
@@ -98,12 +103,16 @@ fn stall_ms(lab: &Lab, nodes: &mut [Node], url: &str, victim: Victim) -> f64 {
     let stats = thread::scope(|scope| {
         scope.spawn(|| {
             thread::sleep(Duration::from_secs(1));
-            node.kill();
+            if matches!(victim, Victim::FrozenOwner) { node.freeze() } else { node.kill() }
         });
         writers::run_for(writers, Duration::from_secs(4))
     });
     assert_eq!(stats.rejected, 0, "failover must be invisible to the application");
-    node.start();
+    if matches!(victim, Victim::FrozenOwner) {
+        node.thaw()
+    } else {
+        node.start()
+    }
     lab.await_cluster(&*nodes);
     thread::sleep(Duration::from_secs(6));
     stats.latency_ms.max()
