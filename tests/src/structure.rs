@@ -95,10 +95,10 @@ fn check_layers(directory: &str, order: &str) {
 fn no_module_of_the_server_imports_one_above_it() {
     check_layers(
         "server/service",
-        "blob_text clock counted error escape plaintext random secret_file shutdown timeouts own_defaults
+        "blob_text clock counted error escape plaintext random secret_file shutdown timeouts own_defaults undo
          admission advice listener api web auth gateway changes hrana postgres native http proxy node",
     );
-    check_layers("server", "exit output args api_client commands cli");
+    check_layers("server", "exit output args api_client commands cli reference");
 }
 
 /// A skipped field reaches a local copy, but is lost when the request is forwarded.
@@ -252,14 +252,29 @@ fn saved_failures_of_property_tests_belong_to_a_source_file() {
     }
 }
 
+/// The anchors of a page's headings, as GitHub derives them.
+fn anchors(page: &Path) -> BTreeSet<String> {
+    let text = fs::read_to_string(page).unwrap();
+    let prose = text.split("```").step_by(2).flat_map(str::lines);
+    let headings =
+        prose.filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
+    let is_kept = |it: &char| it.is_alphanumeric() || " -_".contains(*it);
+    headings
+        .map(|it| String::from_iter(it.to_lowercase().chars().filter(is_kept)).replace(' ', "-"))
+        .collect()
+}
+
 #[test]
-fn documents_link_to_files_that_exist() {
-    let link = regex_lite::Regex::new(r"\]\(([\w./-]+)[#)]").unwrap();
+fn documents_link_to_files_and_headings_that_exist() {
+    let link = regex_lite::Regex::new(r"\]\(([\w./-]*)(?:#([\w-]+))?\)").unwrap();
     let mut checked = 0;
     for path in files(Path::new(ROOT), ".md") {
         for found in link.captures_iter(&fs::read_to_string(&path).unwrap()) {
-            let target = path.with_file_name(&found[1]);
-            assert!(target.exists(), "{} links to {}", path.display(), &found[1]);
+            let target =
+                if found[1].is_empty() { path.clone() } else { path.with_file_name(&found[1]) };
+            let exists = target.exists()
+                && found.get(2).is_none_or(|it| anchors(&target).contains(it.as_str()));
+            assert!(exists, "{} links to {}", path.display(), &found[0]);
             checked += 1;
         }
     }

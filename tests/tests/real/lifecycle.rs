@@ -1,4 +1,4 @@
-//! Statements in `docs/reference/orientdb.md` that no other test covers.
+//! Statements in `tests/lifecycle.md` that no other test covers.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -14,7 +14,7 @@ const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real");
 
 #[test]
 fn every_test_in_the_conformance_table_exists() {
-    let rows = include_str!("../../../docs/reference/orientdb.md").lines();
+    let rows = include_str!("../../lifecycle.md").lines();
     let cells = rows.filter_map(|row| row.split('|').nth(3));
     let tests: Vec<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert!(tests.len() > 30);

@@ -1,5 +1,5 @@
 //! `GET /db/{db}/changes` at a node or a proxy: a shard's change feed, as server-sent events or as
-//! JSON pages. See `docs/guide/change-feed.md`.
+//! JSON pages. See `docs/reference/change-feed.md`.
 
 mod connect;
 mod consumer;

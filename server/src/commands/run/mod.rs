@@ -107,7 +107,7 @@ fn warn_if_unreachable(name: &OsStr) {
     if let Some(file) = file.filter(|it| programs::bundles_sqlite(it)) {
         eprintln!(
             "quorate: warning: {} has its own SQLite built in, which cannot open a cluster's database. \
-             Use a build or a module that loads {SONAME}; see docs/guide/other-programs.md",
+             Use a build or a module that loads {SONAME}; see docs/reference/programs.md",
             file.display()
         );
     }
