@@ -13,7 +13,7 @@ fn status_table_shows_every_server_and_its_attributes() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     let view = lab.start(&mut nodes);
-    let output = nodes[1].run(&["status"]).assert(0, &[]);
+    let output = nodes[1].run(&["status", "--verbose"]).assert(0, &[]);
     for server in &view.servers {
         let is_server_row = |l: &&str| l.trim_start().starts_with(&server.name);
         let line = output.lines().find(is_server_row).unwrap_or_else(|| panic!("{output}"));

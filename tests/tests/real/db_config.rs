@@ -242,7 +242,7 @@ fn server_is_drained_and_removed_by_the_id_that_status_shows() {
     holder.run(&["stop"]).assert(1, &["quorate server drain"]);
     let id = holder.get("/status").unwrap().1["node"].as_str().unwrap()[..8].to_owned();
     other.run(&["server", "drain", &id]).assert(0, &["is drained"]);
-    other.run(&["status"]).assert(0, &[&id, "drained"]);
+    other.run(&["status", "--verbose"]).assert(0, &[&id, "drained"]);
     other.run(&["server", "remove", &id]).assert(0, &["was removed"]);
     other.run_ok(&["sql", "single", "CREATE TABLE after_removal (v)"]);
 }

@@ -111,8 +111,9 @@ fn conflicts_are_named_and_triggers_do_not_run_again() {
     await_current(node);
     node.run_ok(&[&["sql", "demo"], &setup[..]].concat());
     let id = mistake(node, "DELETE FROM t");
-    insert_all(node, 2..3);
-    undo(&[&id, "--yes"]).assert(
+    node.sql("demo", "INSERT INTO t VALUES (2, 9, 9)").assert(0, &[]);
+    // Conflicts are reported before the question.
+    undo(&[&id]).assert(
         1,
         &["t (id = 2) has a key", "total (rowid = 1) has been changed", "nothing was changed"],
     );
@@ -124,7 +125,8 @@ fn conflicts_are_named_and_triggers_do_not_run_again() {
     undo(&[&id, "--yes"]).assert(0, &[]);
     let counts = "SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM item), n FROM total";
     await_rows(&nodes, "demo", counts, &json!([[3, 2, 3]]), SETTLE_TIMEOUT);
-    undo(&[&id, "--yes"]).assert(1, &["nothing was changed"]);
+    undo(&[&id, "--yes"])
+        .assert(1, &["nothing was changed", "t (id = 2) already has its old values"]);
 
     // The backup does not have this one yet.
     let sql = json!({ "sql": "INSERT INTO t VALUES (4, 0, 0)" });
