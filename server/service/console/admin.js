@@ -131,7 +131,7 @@ const ACTIONS = {
     },
   }),
   addKey: ({ name, key }) => ({
-    title: `Add key ${name}?`, content: "Whoever has its private key can issue tokens for any database.", verb: "Trust key",
+    title: `Add key ${name}?`, content: "Anyone who has its private key can issue tokens for any database.", verb: "Trust key",
     async run() {
       if (key.includes("PRIVATE")) throw new Error("This is a private key, and was not sent. Enter the public one.");
       await call("PUT", ["admin", "keys", name], { key });
