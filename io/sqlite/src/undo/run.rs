@@ -192,7 +192,8 @@ impl Undo {
         let old_keys = Vec::from_iter(old_keys);
         let mut restored = Vec::from_iter(old_keys.iter().map(Option::is_some));
         let existed = old_keys.into_iter().enumerate().filter_map(|(at, key)| Some((at, key?)));
-        let delete = |(_, key): &(usize, &Key)| Ok(table.delete(row(table, &self.before, key)?));
+        let delete =
+            |(_, key): &(usize, &Key)| Ok(table.delete_renumbered(row(table, &self.before, key)?));
         for (different, _) in write_each(execute, existed, delete)? {
             restored[different] = false;
         }

@@ -119,6 +119,17 @@ impl Table {
         Statement::with(format!("DELETE FROM {} WHERE {}", quoted(&self.name), self.guard), row)
     }
 
+    /// Like [`Self::delete`], but also if `row` has come back with another spare rowid.
+    pub(super) fn delete_renumbered(&self, row: Row) -> Statement {
+        if !self.has_spare_rowid {
+            return self.delete(row);
+        }
+        let key = self.shown.iter().map(|at| format!("{} = ?{}", self.columns[*at], at + 1));
+        let terms = Vec::from_iter(key.chain(equal(&self.columns).into_iter().skip(1)));
+        let (table, condition) = (quoted(&self.name), conjunction(&terms));
+        Statement::with(format!("DELETE FROM {table} WHERE {condition}"), row)
+    }
+
     /// Turns `row` into `old`, unless it has changed.
     pub(super) fn update(&self, mut row: Row, old: Row) -> Statement {
         let mut assignments = Vec::new();
