@@ -1,5 +1,5 @@
-//! The one line with which `quorate status` and the console begin: whether everything works, and if not,
-//! what to do first.
+//! The first line of `quorate status` and of the console. It gives the health of the cluster and, if
+//! there is a problem, the first step to take.
 
 use std::collections::BTreeSet;
 use std::fmt;
