@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks that the simulator, the model checker and the regression tests detect bugs in core.
 
-    sim/mutation/score.py DIRECTORY                     # every mutant that names no test
+    sim/mutation/score.py DIRECTORY                     # every mutant that counts in the score
     sim/mutation/score.py DIRECTORY vote-forgotten      # only the named mutants
     sim/mutation/score.py DIRECTORY --tests             # every mutant that names a test
     sim/mutation/score.py DIRECTORY --storage           # the mutants in storage.toml, on real files
@@ -107,6 +107,11 @@ class Mutant:
     survives: str | None = None
     test: str | None = None
     needs_storage: bool = False
+
+    @property
+    def is_scored(self) -> bool:
+        """A survivor stays in the score when it gets a directed test."""
+        return self.test is None or self.survives is not None
 
 
 def handwritten_mutants():
@@ -365,8 +370,11 @@ def main():
     mutants = generated_mutants(arguments.sample) if arguments.sample else handwritten_mutants()
     if unknown := [name for name in arguments.names if name not in mutants]:
         sys.exit(f"unknown mutant '{unknown[0]}'; expected one of: {', '.join(mutants)}")
-    wanted = arguments.tests, arguments.storage
-    usual = [name for name, it in mutants.items() if (bool(it.test), it.needs_storage) == wanted]
+    usual = [
+        name
+        for name, it in mutants.items()
+        if it.needs_storage == arguments.storage and (it.test if arguments.tests else it.is_scored)
+    ]
     mutants = {name: mutants[name] for name in arguments.names or usual}
     if arguments.tests:
         sys.exit(0 if verify_tests(arguments.directory, mutants) else 1)

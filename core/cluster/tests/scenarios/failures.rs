@@ -193,6 +193,18 @@ fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
 }
 
 #[test]
+fn deposed_coordinator_does_not_report_its_own_command_as_not_applied() {
+    let mut world = cluster(3, &Defaults::default());
+    let first = coordinator(&world, 0);
+    let others = [(first + 1) % 3, (first + 2) % 3];
+    others.iter().for_each(|other| world.block(*other, first));
+    let id = world.command(first, create("demo"));
+    world.run(SECOND * 15);
+    assert!(world.config(others[0]).databases.contains_key("demo"));
+    assert_matches!(world[first].replies[&id], Err(CommandError::OutcomeUnknown));
+}
+
+#[test]
 fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     let mut config = ClusterOptions::loopback("demo", 2434);
     config.multicast = false;

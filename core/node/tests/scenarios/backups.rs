@@ -222,6 +222,25 @@ fn new_owner_uploads_what_its_predecessor_left_with_the_original_times() {
 }
 
 #[test]
+fn replay_drops_the_chunks_of_a_transaction_that_an_election_has_cut_short() {
+    let (mut world, log) = backed_up(3, |machine| {
+        let limits = machine.config.shards.as_mut().unwrap();
+        (limits.entry_bytes_max, limits.run_chunk_bytes) = (40, 3);
+    });
+    let first = owner(&world, log);
+    let other = (first + 1) % 3;
+    let large = Work::new((100..300).flat_map(|key| insert(key).into_statements()).collect());
+    world.sql(first, "demo", Op::Write, large);
+    world.wait(SECOND, |w| w[other].engine(log).is_open());
+    world.kill(first);
+    world.run(SECOND * 5);
+    insert_keys(&mut world, other, 0..1);
+    world.run(SECOND * 3);
+    assert_eq!(world.store.snapshots.len(), 1, "the chunks are in the segments");
+    assert_eq!(world.store.keys_at(world.now), (rows(0..1), None));
+}
+
+#[test]
 fn unreachable_store_holds_a_bounded_log_and_then_gets_a_new_snapshot() {
     reaches!(BackupAfterCompaction);
     let (mut world, log) = backed_up(1, |machine| machine.keep_short_log().retain_bytes_max = 500);

@@ -766,6 +766,26 @@ fn command_reply_waits_until_the_local_node_has_applied_it() {
 }
 
 #[test]
+fn refusal_of_a_rerouted_write_leaves_its_outcome_unknown() {
+    let settings = Settings { write_quorum: QuorumRule::All, ..Settings::default() };
+    let mut world = with_database(3, &Defaults::default(), &settings);
+    world.run(SECOND * 2);
+    let log = log(&world, 0, "demo");
+    let owner = owner(&world, log);
+    let other = (owner + 1) % 3;
+    let write = Op::IdempotentWrite(open_session(&mut world, other));
+    let id = world.submit(other, ("demo", None), write, insert(1), SECOND * 3);
+    let last = world.shard(owner, log).log().last_index();
+    world.wait(SECOND, |w| w.shard(owner, log).log().last_index() > last);
+    for peer in (0..3).filter(|peer| *peer != owner) {
+        world.block(owner, peer);
+        world.block(peer, owner);
+    }
+    // The successor cannot meet the write quorum.
+    assert_eq!(await_reply(&mut world, other, id), Reply::Failed(RequestError::OutcomeUnknown));
+}
+
+#[test]
 fn requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election() {
     let (mut world, _, owner, other) = owner_and_follower();
     let key = open_session(&mut world, other);

@@ -346,6 +346,21 @@ fn appended_finish_succeeds_only_if_its_entry_commits() {
 }
 
 #[test]
+fn second_finish_does_not_report_an_uncommitted_entry_as_done() {
+    let (mut world, owner, txn) = with_transaction();
+    world.step(owner, txn, insert(1));
+    world.settle();
+    world.isolate(owner);
+    world.finish(owner, txn, None);
+    world.run(2000);
+    let again = world.shard(owner).ended_transaction_error(txn, &Op::Commit(txn, 1, None, false));
+    assert_eq!(again, RequestError::OutcomeUnknown);
+    world.cut.clear();
+    world.run(1500);
+    assert!(world.keys(owner).is_empty());
+}
+
+#[test]
 fn second_finish_without_a_session_reports_already_done() {
     let (mut world, owner, txn) = with_transaction();
     world.step(owner, txn, insert(1));

@@ -309,3 +309,42 @@ fn overwritten_entry_is_reported_as_not_applied() {
     assert_eq!(world.error(id), RequestError::NotOwner { owner: Some(next) });
     assert!([A, B, C].into_iter().all(|n| world.keys(n) == [2].into()));
 }
+
+#[test]
+fn overwritten_entry_is_acknowledged_if_a_third_owner_commits_it() {
+    let voters = [A, B, C, NodeId(4), NodeId(5)];
+    let (mut world, owner) = World::caught_up(&voters);
+    let holder = world.other_than(owner);
+    let rest = Vec::from_iter(voters.into_iter().filter(|it| ![owner, holder].contains(it)));
+    for node in &rest {
+        world.cut(*node, owner);
+        world.cut(*node, holder);
+    }
+    let id = world.write_and_settle(owner, insert(1));
+    let index = world.shard(owner).log().last_index();
+
+    // The rest elect a leader, whose first entry reaches only the old owner.
+    let pairs = Vec::from_iter(rest.iter().flat_map(|from| rest.iter().map(|to| (*from, *to))));
+    let second = pairs.iter().cycle().take(100_000).find_map(|&(from, to)| {
+        if from == to {
+            world.advance(1);
+        }
+        world.persist(from);
+        world.deliver(from, to);
+        world.shard(to).log().is_leader().then_some(to)
+    });
+    let second = second.expect("a leader is elected");
+    world.isolate(second);
+    world.cut.remove(&(second.min(owner), second.max(owner)));
+    world.run(150);
+    assert_eq!(world.shard(owner).log().term_at(index), Some(world.shard(second).log().term()));
+
+    world.kill(second, 0, true);
+    world.cut.clear();
+    world.isolate(owner);
+    assert_eq!(world.owner_after(2000), holder);
+    world.cut.clear();
+    world.run(1000);
+    world.assert_done(id);
+    assert_eq!(world.keys(owner), [1].into());
+}

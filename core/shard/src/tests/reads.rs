@@ -147,10 +147,8 @@ fn owner_takes_no_lease_until_every_server_waits_for_one() {
     world.assert_done(id);
 }
 
-#[test]
-fn successor_waits_for_the_lease_of_an_owner_that_has_missed_its_handover() {
-    let (mut world, owner) = World::caught_up(&[A, B, C]);
-    let next = world.other_than(owner);
+/// Hands the shard to `next`, and cuts `owner` off before it learns of the election.
+fn hand_over_unawares(world: &mut World, owner: NodeId, next: NodeId) {
     world.with(owner, |shard, now| shard.log_mut().transfer(now, next)).expect("it leads");
     let order = world.wires.remove(&(owner, next)).expect("the order to campaign");
     world.isolate(owner);
@@ -158,6 +156,13 @@ fn successor_waits_for_the_lease_of_an_owner_that_has_missed_its_handover() {
         world.with(next, |shard, now| shard.receive(now, owner, message));
     }
     world.settle();
+}
+
+#[test]
+fn successor_waits_for_the_lease_of_an_owner_that_has_missed_its_handover() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let next = world.other_than(owner);
+    hand_over_unawares(&mut world, owner, next);
     let write = world.write_and_settle(next, insert(1));
     world.run(190);
     assert!(!world.replies.contains_key(&write));
@@ -168,6 +173,22 @@ fn successor_waits_for_the_lease_of_an_owner_that_has_missed_its_handover() {
     world.settle();
     assert!(!world.replies.contains_key(&id));
     assert_eq!(world.shard(owner).acknowledged_index(world.now), None);
+}
+
+#[test]
+fn second_handover_does_not_end_the_wait_for_the_first_owners_lease() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let next = world.other_than(owner);
+    let last = [A, B, C].into_iter().find(|it| ![owner, next].contains(it)).expect("a third");
+    hand_over_unawares(&mut world, owner, next);
+    world.with(next, |shard, now| shard.log_mut().transfer(now, last)).expect("it leads");
+    world.settle();
+    assert!(world.shard(last).log().is_leader());
+    let write = world.write_and_settle(last, insert(1));
+    world.run(190);
+    assert!(!world.replies.contains_key(&write));
+    world.run(120);
+    world.assert_done(write);
 }
 
 #[test]
