@@ -282,6 +282,13 @@ impl Health {
         self.round_trips.get(&peer)?.running_after
     }
 
+    /// Whether a probe of `peer` has been unanswered for longer than a link may be silent. Its
+    /// packets may still arrive, but say no more about the present than silence would.
+    pub(crate) fn is_backlogged(&self, cx: &View, peer: NodeId) -> bool {
+        let limit = cx.options.timings.link_timeout();
+        self.round_trips.get(&peer).is_some_and(|it| it.backlog(cx.now) > limit)
+    }
+
     /// Records the verdict on this node in a peer's configuration, unless a later version is known.
     /// Returns whether the verdict has changed. The peer must belong to this cluster.
     ///

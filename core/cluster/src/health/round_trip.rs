@@ -83,6 +83,11 @@ impl RoundTrips {
         self.is_overdue || self.incarnation == 0
     }
 
+    /// For how long the probe in flight has been unanswered.
+    pub(super) fn backlog(&self, now: Time) -> Duration {
+        self.pending.map_or(Duration::ZERO, |probe| now.since(probe.sent))
+    }
+
     /// Restarts the clock of the probe in flight, whose echo may have waited for this process.
     pub(super) fn discount_pause(&mut self, now: Time) {
         self.pending.iter_mut().for_each(|probe| (probe.sent, probe.is_exact) = (now, false));

@@ -143,8 +143,14 @@ impl Cluster {
         let Some(rival) = rival else {
             // The original may be running where only other nodes reach it. Test:
             // `server_without_a_link_to_the_original_goes_by_what_the_others_report`.
-            let mut reporters = self.node.links.all.values().filter(|link| link.refusal.is_none());
-            return reporters
+            //
+            // A report expires like a silent link. Otherwise one server with a narrow link would keep
+            // a restarted server out for as long as its backlog lasts. Test:
+            // `outdated_report_of_a_backlogged_peer_does_not_keep_a_restarted_server_waiting`.
+            let cx = &self.node.view();
+            let is_current =
+                |link: &&Link| link.refusal.is_none() && !self.health.is_backlogged(cx, link.peer);
+            return (cx.links.all.values().filter(is_current))
                 .any(|link| link.linked.get(&peer).is_some_and(|n| *n < incarnation.number));
         };
         // If both are running, the earlier process is the original, so that is the one that must

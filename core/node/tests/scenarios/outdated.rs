@@ -142,6 +142,20 @@ fn server_without_a_link_to_the_original_goes_by_what_the_others_report() {
 }
 
 #[test]
+fn outdated_report_of_a_backlogged_peer_does_not_keep_a_restarted_server_waiting() {
+    let (mut world, _, [a, slow, c]) = servers(false);
+    // The delay grows gradually, so that the links are never silent for long enough to close.
+    for _ in 0..150 {
+        world[slow].link_latency += SECOND / 10;
+        world.run(SECOND / 5);
+    }
+    assert!(world.link_between(c, slow).is_some());
+    world.restart(a);
+    world.wait(SECOND * 5, |w| w[c].disk.peers[&w.id(a)].incarnation == w.status(a).start);
+    insert_keys(&mut world, c, 20..21);
+}
+
+#[test]
 fn original_takes_its_place_back_from_a_snapshot_that_has_promised_nothing() {
     for count in [20, 25] {
         let mut world = with_database(5, &Defaults::default(), &Settings::default());
