@@ -629,6 +629,43 @@ fn original_of_a_clone_gets_another_name_when_their_cluster_has_dissolved() {
     assert!((0..10).any(have_both_dissolved));
 }
 
+#[test]
+fn removed_server_gets_a_new_identity_when_the_importer_of_its_cluster_has_got_one() {
+    let is_left_behind = |seed| {
+        let cut = |id, from, to, lasts| {
+            let (both, datagrams, streams) = (true, true, true);
+            Action::Partition { id, from, to, both, datagrams, streams, lasts }
+        };
+        let request = |ms, host, order| at(ms, Action::Request { host, order });
+        let mut script = vec![
+            at(0, cut(1, 0b00011, 0b11100, 8_000_000_000)),
+            request(3_000, 0, OperatorRequest::Remove(1)),
+            at(4_000, cut(2, 0b00010, 0b11101, 30_000_000_000)),
+            request(5_000, 0, OperatorRequest::Create(1)),
+            at(8_000, Action::SlowDisk { host: 0, extra: 3_000_000_000, lasts: 25_000_000_000 }),
+        ];
+        // One of these empties the reservation, which expires before the slow importer arrives.
+        script.extend(
+            (8_000..25_000).step_by(500).map(|ms| request(ms, 2, OperatorRequest::Drop(1))),
+        );
+        let mut plan = Plan { script, ..Plan::fault_free(seed, 5, 35_000).with_database() };
+        plan.hosts[1].returns_after_leaving = true;
+        // Only the larger cluster gets the clients' database.
+        let mut schedule = quorate_sim::plan::schedule(&plan);
+        schedule.retain(|it| {
+            !matches!(
+                it.action,
+                Action::Request { host: 0 | 1, order: OperatorRequest::Database(0, _) }
+            )
+        });
+        plan.schedule = Some(schedule);
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean() && report.is_healthy, "{seed}: {:?}", report.violation);
+        (report.counts["dissolutions-for-import"], report.counts["dissolutions"]) == (1, 1)
+    };
+    assert!((0..3).any(is_left_behind));
+}
+
 /// Makes the hosts find each other by a list of all addresses.
 fn list_hosts(plan: &mut Plan) {
     let seeds = Vec::from_iter((0..plan.hosts.len()).map(quorate_sim::address));

@@ -72,8 +72,11 @@ impl World {
             && source.databases.keys().all(was_dropped)
     }
 
-    /// Whether a server with databases was removed from a cluster that has dissolved since, and that no
-    /// remaining cluster has a record of. It cannot tell that from the loss of the other servers' disks.
+    /// Whether a server was removed from a cluster that has dissolved since, and that no remaining
+    /// cluster has a record of. It cannot tell that from the loss of the other servers' disks.
+    ///
+    /// The servers of a dissolved cluster pass the record on. So one without databases is helped only
+    /// if the operator has discarded the record, together with an importer that had never joined.
     fn is_forgotten(&self, dir: DirId) -> bool {
         let directory = self.disks.get(dir);
         let cluster = directory.durable.identity.cluster;
@@ -81,7 +84,14 @@ impl World {
         let holds_copies = directory.durable.logs.values().any(|it| it.live_copy().is_some());
         let configs = self.checks.ledgers().iter().filter_map(|it| it.config());
         let mut remaining = configs.filter(|it| it.dissolved_into.is_none());
-        holds_copies
+        let is_record_discarded = self.disks.iter().any(|(_, it)| {
+            let identity = &it.durable.identity;
+            it.retired.is_some()
+                && identity.import.is_some()
+                && identity.cluster.is_none()
+                && identity.dissolved_from.contains(&former.cluster)
+        });
+        (holds_copies || is_record_discarded)
             && former.dissolved_into.is_some()
             && !former.servers.contains_key(&directory.node)
             && !remaining.any(|it| {
