@@ -5,7 +5,9 @@ mod seeds;
 use std::time::Duration;
 
 use quorate_sim::outcome::Report;
-use quorate_sim::plan::{Action, AppWorkload, FatalRequest, Plan, Profile, ScheduledAction};
+use quorate_sim::plan::{
+    Action, AppWorkload, DatabaseRequest, FatalRequest, Plan, Profile, ScheduledAction,
+};
 use quorate_sim::{Options, run_plan};
 
 use crate::seeds::seeds;
@@ -206,4 +208,23 @@ fn fatal_request_crashes_at_most_two_processes() {
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
         assert!(report.counts["fatal-requests-repeated"] > 0, "seed {seed}: {:?}", report.counts);
     }
+}
+
+/// The first application commits some transfers through the second one's client, which reaches no
+/// server. Its own client then keeps them alive, although their workspaces have been closed.
+#[test]
+fn idle_holder_that_is_kept_alive_explains_the_refusal_of_writes() {
+    let mut plan = Plan::fault_free(1, 4, 40_000).with_database().with_failover();
+    plan.hosts[3].start_at = Some(39_000_000_000);
+    plan.script = vec![at(3_000, DatabaseRequest::Create(Default::default()).sent_to(0, 0))];
+    let failover = plan.failover.as_mut().expect("the plan has failover clients");
+    // Commits go through other clients only in a plan with client faults.
+    (failover.fault_every_ms, failover.fault_weights) = (1_000_000, [0, 0, 0, 0, 1]);
+    failover.apps.truncate(2);
+    for (app, seed) in failover.apps.iter_mut().zip([0, 3]) {
+        (app.workload, app.seeds, app.timeouts_ms) = (AppWorkload::Bank, vec![seed], [700; 2]);
+    }
+    let (report, _) = run_plan(plan, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+    assert!(report.counts["refusals-explained"] > 20, "{:?}", report.counts);
 }

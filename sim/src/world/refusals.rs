@@ -56,6 +56,8 @@ pub(crate) struct Refusals {
     next_sample: u64,
     /// Until when the requests of clients entitle a transaction to the write lock of each shard.
     lockable_until: BTreeMap<ShardKey, u64>,
+    /// The same for keepalives alone. Their transaction is idle, so its workspace may be closed.
+    kept_alive_until: BTreeMap<ShardKey, u64>,
 }
 
 /// Whether an error is the shard's failure, and not the answer to this particular request.
@@ -144,6 +146,9 @@ impl World {
             let until = self.now + millis(request.timeout + idle) * MS / 4 * 5;
             let known = self.refusals.lockable_until.entry(shard).or_default();
             *known = until.max(*known);
+            if matches!(request.op, Op::KeepAlive(_)) {
+                self.refusals.kept_alive_until.insert(shard, until);
+            }
         }
     }
 
@@ -296,6 +301,7 @@ impl World {
                 let mut engines = hosts().filter_map(|host| self.hosts[host].engines.get(&shard.1));
                 self.refusals.lockable_until.get(&shard) > Some(&self.now)
                     && engines.any(|it| it.transaction.is_some() || !it.calls.is_empty())
+                    || self.refusals.kept_alive_until.get(&shard) > Some(&self.now)
                     || has_slow_engine
             }
             WriteWait::Engine => {
