@@ -647,7 +647,7 @@ impl SqlRouter {
                 self.dispatch(cx, id);
             }
             // Nothing was executed, and there is time left to find the owner.
-            (Some(&RequestError::NotOwner { owner }), _) if can_retry => {
+            (Some(&RequestError::NotOwner { owner }), fallback) if can_retry => {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
                 let shard =
@@ -656,6 +656,10 @@ impl SqlRouter {
                 // means that the servers disagree about the owner, and following it at once would
                 // only spin.
                 match new_owner {
+                    // The read goes to the owner either way. As it is, it would get only half of its
+                    // time there, which may not suffice to ask a quorum. Test:
+                    // `redirected_read_with_a_token_outlasts_the_quorum_round_of_a_distant_owner`.
+                    Some(_) if fallback.is_some() => self.read_at_owner(cx, id),
                     // An owner that has lost its placement serves only linearizable reads.
                     Some(owner) if shard.is_some_and(|shard| !is_online(shard, owner)) => {
                         self.read_at_owner(cx, id);

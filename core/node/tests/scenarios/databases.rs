@@ -597,6 +597,23 @@ fn token(world: &World, at: usize, position: Position) -> ConsistencyToken {
 }
 
 #[test]
+fn redirected_read_with_a_token_outlasts_the_quorum_round_of_a_distant_owner() {
+    let (mut world, log) = demo(3);
+    let Reply::Done { at, .. } = write(&mut world, 0, insert(1)) else { panic!("written") };
+    let since = Op::Read(Consistency::Since(token(&world, 0, at)));
+    (0..3).for_each(|at| world[at].link_latency = SECOND / 4);
+    world.run(SECOND * 20);
+    let owner = owner(&world, log);
+    let other = (owner + 1) % 3;
+    let id = world.submit(other, ("demo", None), since, select_all(), SECOND * 9 / 2);
+    // A round takes a second. This read begins one, so that the other arrives just after the next.
+    world.run(SECOND * 48 / 100);
+    world.sql(owner, "demo", Op::Read(Consistency::Linearizable), select_all());
+    world.wait(SECOND * 4, |w| w[other].sql_replies.contains_key(&id));
+    assert_done(&world[other].sql_replies[&id]);
+}
+
+#[test]
 fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
     let (mut world, _, owner, other) = owner_and_follower();
     let Reply::Done { at, .. } = write(&mut world, owner, insert(1)) else { panic!("written") };
