@@ -177,7 +177,7 @@ fn server_is_unhealthy(lab: &Lab) {
     for _ in 0..4 {
         systemctl(lab, "kill --signal KILL", &["db3"]);
         eventually("systemd has started db3 again", SETTLE_TIMEOUT, || {
-            let status = run(lab, "ssh db3 quorate status").check(0, &[", member,"])?;
+            let status = run(lab, "ssh db3 quorate status").check(0, &["(member)"])?;
             if status.contains("has restarted") { Err(status) } else { Ok(()) }
         });
     }
