@@ -82,10 +82,12 @@ mod implementation {
         quorate_raft::time::Time::ZERO
     }
 
+    /// Fails, because only Linux has anonymous files that can be sealed.
     pub fn create_memory() -> Result<File> {
         Err(Unsupported.into())
     }
 
+    /// Fails, like [`create_memory`].
     pub fn seal(_: &File) -> Result<()> {
         Err(Unsupported.into())
     }
