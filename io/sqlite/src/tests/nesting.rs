@@ -158,7 +158,7 @@ fn view_that_is_too_deep_fails_only_its_own_queries() {
 #[test]
 fn generated_columns_that_are_too_deep_are_refused() {
     on_worker(|| {
-        let mut copies = Copies::new();
+        let mut copies = with_one_row();
         let table = |count| {
             let columns = chain(count, &format!("c@ AS (c#{})", "+1".repeat(500))).join(", ");
             format!("CREATE TABLE g(c0, {columns}, UNIQUE(c{count}))")
