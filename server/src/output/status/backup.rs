@@ -8,6 +8,10 @@ use quorate_service::api::backup::BackupView;
 pub(super) fn summary(backup: &BackupView) -> String {
     let (total, pending) = (backup.shards.len(), backup.pending());
     let mut text = format!("backup: {} of {total} shards", total - pending);
+    // A node that has just started has no reports yet, although the backup continues.
+    if pending > 0 {
+        let _ = write!(text, ", {pending} not yet confirmed");
+    }
     if let Some(lag_ms) = backup.lag_ms() {
         let _ = write!(text, ", at most {}.{} s behind", lag_ms / 1000, lag_ms % 1000 / 100);
     }
