@@ -336,6 +336,8 @@ fn passwords_can_be_set_changed_and_removed_and_survive_a_restart() {
     as_bob("wrong password").assert(12, &["not those of a user"]);
     lab.run_with(1, &insert, &[], "").assert(2, &["QUORATE_PASSWORD"]);
     nodes.iter_mut().for_each(Node::restart);
+    // A node may serve SQL before it accepts changes of the configuration.
+    lab.await_cluster(&nodes);
     eventually("the password works after a restart", Duration::from_secs(30), || {
         as_bob(PASSWORD).check(0, &[])
     });
