@@ -42,8 +42,10 @@ static int quorateIsBlind(const Op *pOp){
     case OP_Delete: return (pOp->p2 & OPFLAG_ISNOOP)!=0;
     /* Tests whether the row was found. */
     case OP_IsNull: return pOp[-1].opcode==OP_Rowid && pOp[-1].p2==pOp->p1;
+    /* Only a build with SQLITE_DEBUG has these. */
+    case OP_ReleaseReg: case OP_Abortable: case OP_TableLock:
     case OP_Init: case OP_Transaction: case OP_Goto: case OP_Noop: case OP_Explain:
-    case OP_ReleaseReg: case OP_Abortable: case OP_OpenWrite: case OP_Close: case OP_SeekRowid:
+    case OP_OpenWrite: case OP_Close: case OP_SeekRowid:
     case OP_Rowid: case OP_Column: case OP_Null: case OP_Variable: case OP_Integer: case OP_Int64:
     case OP_Real: case OP_String8: case OP_String: case OP_Blob: case OP_Copy: case OP_SCopy:
     case OP_IntCopy: case OP_Add: case OP_Subtract: case OP_Multiply: case OP_Affinity:
