@@ -13,7 +13,7 @@ use quorate_shard::{Author, DecodedEntry, LogAction, LogDecoder, authors, commit
 use quorate_sql::Position;
 
 use super::{BackupError, BackupReader, History, format_time};
-use quorate_sqlite::{Removal, Summarizer, Summary, Undo};
+use quorate_sqlite::{Removal, Summarizer, Summary, Undo, UndoError};
 
 /// A transaction in a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -73,6 +73,10 @@ pub(super) fn not_found(index: Index) -> BackupError {
     ))
 }
 
+fn refused(error: UndoError) -> BackupError {
+    BackupError::Transaction(error.to_string())
+}
+
 impl BackupReader {
     /// The last `limit` transactions that were committed in `period`, have changed a user's table and are `wanted`.
     ///
@@ -124,7 +128,8 @@ impl BackupReader {
     /// unless it `removes_inserted`. Works in the private directory `dir`, which needs room for two copies of the database.
     ///
     /// # Errors
-    /// There is no such transaction, the state before it cannot be restored, or it cannot be undone exactly.
+    /// There is no such transaction, the state before it cannot be restored, it cannot be undone exactly, or its rows
+    /// have been put back before.
     pub fn undo(
         &self,
         history: &History,
@@ -156,8 +161,48 @@ impl BackupReader {
         let entry = LogPlace { number: None, ..place };
         let (file, _) = self.restore_for_upload(history, RestoreTarget::Before(entry), dir)?;
         let effect = Effect { at: step.at, effects: bytes::Bytes::from(effects).slice(..part.end) };
-        let undo = Undo::plan(&file, (&effect, part.start), tables, removal);
-        Ok((committed, undo.map_err(|error| BackupError::Transaction(error.to_string()))?))
+        let undo = Undo::plan(&file, (&effect, part.start), tables, removal).map_err(refused)?;
+        if let Some(earlier) = self.earlier_undo(history, committed.place, &undo)? {
+            return Err(BackupError::Transaction(format!(
+                "transaction {} has already put back the rows that it deleted from {}. If they have been deleted \
+                 again, undo that deletion. With --table, only the named tables are changed",
+                earlier.place,
+                earlier.summary.put_back.join(", ")
+            )));
+        }
+        Ok((committed, undo))
+    }
+
+    /// The last transaction after `place` that has inserted all rows that `undo` would insert into some table.
+    fn earlier_undo(
+        &self,
+        history: &History,
+        place: LogPlace,
+        undo: &Undo,
+    ) -> Result<Option<Committed>, BackupError> {
+        if !undo.reinserts() {
+            return Ok(None);
+        }
+        let (mut summarizer, mut found) = (Summarizer::watching(undo).map_err(refused)?, None);
+        let is_later =
+            |it: &Committed| (it.place.index, it.place.number) > (place.index, place.number);
+        for range in history.catalog.ranges().iter().filter(|it| it.end.index >= place.index) {
+            let start = range.start.at.index;
+            summarizer.reset();
+            let is_before = |it: &SegmentName| it.last.index < place.index;
+            self.scan(history, (start, history.catalog.chain(start)), is_before, |step| {
+                for committed in summarize(&step, &mut summarizer)?.into_iter().filter(is_later) {
+                    if committed.summary.is_restore {
+                        // It may have returned to a state without the rows.
+                        found = None;
+                    } else if !committed.summary.put_back.is_empty() {
+                        found = Some(committed);
+                    }
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        Ok(found)
     }
 
     /// The entry at `index`, and all effects that it commits.
@@ -237,7 +282,7 @@ impl BackupReader {
 /// The transactions that `step` commits. The `summarizer` holds the chunks before it.
 fn summarize(step: &Step, summarizer: &mut Summarizer) -> Result<Vec<Committed>, BackupError> {
     if step.entry.abandons_run {
-        *summarizer = Summarizer::default();
+        summarizer.reset();
     }
     let effects: &[u8] = match &step.entry.action {
         LogAction::Skip | LogAction::Mark(_) => return Ok(Vec::new()),
@@ -255,6 +300,6 @@ fn summarize(step: &Step, summarizer: &mut Summarizer) -> Result<Vec<Committed>,
         committed.summary.is_restore = matches!(step.entry.action, LogAction::Restore(_));
         all.push(committed);
     }
-    *summarizer = Summarizer::default();
+    summarizer.reset();
     Ok(all)
 }

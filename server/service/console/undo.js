@@ -62,7 +62,7 @@ async function undo(shard, body) {
   if (plan.conflicts.length === 0) return plan;
   const more = plan.conflicts.length > CONFLICTS_SHOWN ? [`and ${plan.conflicts.length - CONFLICTS_SHOWN} more`] : [];
   const lines = [...plan.conflicts.slice(0, CONFLICTS_SHOWN), ...more];
-  throw new Error(["Nothing was changed, because of these conflicts:", ...lines, "Unless the transaction has been undone before, resolve them and try again."].join("\n"));
+  throw new Error(["Nothing was changed, because of these conflicts:", ...lines, "Resolve them and try again."].join("\n"));
 }
 
 /**

@@ -4,6 +4,7 @@
 //! and each statement requires its row to be as the transaction has left it. Triggers and foreign key actions must be
 //! off for that, because their changes are among those that are undone.
 
+mod deleted;
 mod lineage;
 mod plan;
 mod run;
@@ -105,6 +106,12 @@ impl Undo {
             kept: it.kept,
         };
         self.tables.iter().map(plan).collect()
+    }
+
+    /// Whether it inserts any row, which a second run could duplicate.
+    #[must_use]
+    pub fn reinserts(&self) -> bool {
+        self.tables.iter().any(|it| !it.deleted.is_empty())
     }
 
     /// The full-text indexes that are rebuilt.

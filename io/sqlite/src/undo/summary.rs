@@ -6,6 +6,8 @@ use quorate_engine::Fault;
 use quorate_sql::Position;
 use quorate_sql::lexer::{Token, lexemes, statements};
 
+use super::deleted::DeletedRows;
+use super::{Undo, UndoError};
 use crate::replicate::effects::{DecodeError, Segment, SegmentStream};
 
 /// The changes to the rows of one table.
@@ -28,6 +30,8 @@ pub struct Summary {
     pub schema: Vec<(String, String)>,
     /// Whether a restore has replaced the whole content.
     pub is_restore: bool,
+    /// The tables in which it has inserted all rows that the [watched](Summarizer::watching) undo would.
+    pub put_back: Vec<String>,
 }
 
 impl Summary {
@@ -45,18 +49,33 @@ pub struct Summarizer {
     /// The tables that have been declared since the last script, with the counts of the current transaction.
     declared: Vec<(String, RowCounts)>,
     summary: Summary,
+    watched: DeletedRows,
 }
 
 impl Summarizer {
+    /// A summarizer that also fills in [`Summary::put_back`].
+    pub fn watching(undo: &Undo) -> Result<Self, UndoError> {
+        Ok(Self { watched: DeletedRows::of(undo)?, ..Self::default() })
+    }
+
+    /// Forgets the effects so far, to begin another entry.
+    pub fn reset(&mut self) {
+        self.watched.take_returned();
+        *self = Self { watched: std::mem::take(&mut self.watched), ..Self::default() };
+    }
+
     /// Adds further effects of the entry at `at` to the current transaction.
     pub fn feed(&mut self, at: Position, bytes: &[u8]) -> Result<(), Fault> {
-        let Self { stream, declared, summary } = self;
+        let Self { stream, declared, summary, watched } = self;
         let fed = stream.feed(bytes, |segment| {
             match segment {
                 Segment::Table { name, .. } => {
                     declared.push((name.to_owned(), RowCounts::default()))
                 }
-                Segment::Insert { table, .. } => declared[table].1.inserted += 1,
+                Segment::Insert { table, rowid, values } => {
+                    declared[table].1.inserted += 1;
+                    watched.note(&declared[table].0, rowid, &values);
+                }
                 Segment::Update { table, .. } => declared[table].1.updated += 1,
                 Segment::Delete { table, .. } => declared[table].1.deleted += 1,
                 Segment::Script(sql) => {
@@ -75,6 +94,7 @@ impl Summarizer {
     pub fn take(&mut self) -> Summary {
         collect(&mut self.declared, &mut self.summary);
         self.summary.schema.dedup();
+        self.summary.put_back = self.watched.take_returned();
         std::mem::take(&mut self.summary)
     }
 }

@@ -97,6 +97,11 @@ impl Table {
         })
     }
 
+    /// The table that has its rows in effects. An R-Tree has none.
+    pub(super) fn stored_in(&self) -> String {
+        if self.is_virtual { format!("{}_content", self.name) } else { self.name.clone() }
+    }
+
     pub(super) fn width(&self) -> usize {
         self.columns.len()
     }

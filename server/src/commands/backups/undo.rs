@@ -164,8 +164,8 @@ fn refusal(database: &str, place: LogPlace, conflicts: &[String]) -> Failure {
             &format!("\n  and {} more, which --json lists", conflicts.len() - CONFLICTS_SHOWN_MAX);
     }
     Failure::Refused(format!(
-        "transaction {place} cannot be undone; nothing was changed:{lines}\nUnless it has been undone before, \
-         change these rows and run the command again, or leave a table out with --table. `quorate restore {database} --before {place} --as NAME` \
+        "transaction {place} cannot be undone; nothing was changed:{lines}\nChange \
+         these rows and run the command again, or leave a table out with --table. `quorate restore {database} --before {place} --as NAME` \
          shows the old rows"
     ))
 }

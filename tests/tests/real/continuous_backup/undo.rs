@@ -125,8 +125,8 @@ fn conflicts_are_named_and_triggers_do_not_run_again() {
     undo(&[&id, "--yes"]).assert(0, &[]);
     let counts = "SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM item), n FROM total";
     await_rows(&nodes, "demo", counts, &json!([[3, 2, 3]]), SETTLE_TIMEOUT);
-    undo(&[&id, "--yes"])
-        .assert(1, &["nothing was changed", "t (id = 2) already has its old values"]);
+    // Which of two checks refuses depends on whether the backup has the first undo yet.
+    undo(&[&id, "--yes"]).assert(1, &["already", "othing was changed"]);
 
     // The backup does not have this one yet.
     let sql = json!({ "sql": "INSERT INTO t VALUES (4, 0, 0)" });
@@ -152,6 +152,47 @@ fn conflicts_are_named_and_triggers_do_not_run_again() {
         json!(["DROP TABLE item"])
     );
     undo(&[&id, "--yes"]).assert(1, &["DROP TABLE item", "restore --before"]);
+}
+
+#[test]
+fn second_undo_is_refused_although_the_rows_have_changed_and_moved() {
+    let lab = Lab::loopback();
+    let store = Store { lab: &lab, url: lab.path_string("store") };
+    let nodes = with_database_on(&lab, vec![store.node("n1")]);
+    let node = &nodes[0];
+    let undo = |id: &str, table: &str| {
+        node.run(&["backups", "undo", "demo", id, "--table", table, "--yes"])
+    };
+    await_current(node);
+    for (table, key, definition) in [
+        ("alias", "k", "TABLE alias (k INTEGER PRIMARY KEY, v REAL)"),
+        ("spare", "k", "TABLE spare (g AS (v || k) STORED, k INT PRIMARY KEY, v TEXT)"),
+        ("keyed", "k", "TABLE keyed (v REAL, k PRIMARY KEY) WITHOUT ROWID"),
+        ("plain", "rowid", "TABLE plain (v)"),
+        ("words", "rowid", "VIRTUAL TABLE words USING fts5(v)"),
+    ] {
+        let insert = |rows: &str| format!("INSERT INTO {table} ({key}, v) VALUES {rows}");
+        node.run_ok(&["sql", "demo", &format!("CREATE {definition}"), &insert("(1, 7), (2, 8)")]);
+        let id = mistake(node, &format!("DELETE FROM {table}"));
+        // Neither a part of the rows nor their keys alone count as an undo.
+        node.run_ok(&["sql", "demo", &insert("(1, 7), (2, 0)")]);
+        mistake(node, &format!("UPDATE {table} SET {key} = {key} + 10"));
+        undo(&id, table).assert(0, &[]);
+        let first = mistake(node, "SELECT 1");
+        let moved = format!("UPDATE {table} SET v = 9, {key} = {key} + 100 WHERE {key} < 10");
+        node.run_ok(&["sql", "demo", &moved]);
+        undo(&id, table).assert(1, &[&format!("transaction {first} has already put back"), table]);
+        let count = format!("SELECT count(*) FROM {table}");
+        await_rows(&nodes, "demo", &count, &json!([[4]]), SETTLE_TIMEOUT);
+    }
+
+    node.sql("demo", "INSERT INTO t VALUES (1, 0, 0)").assert(0, &[]);
+    let id = mistake(node, "DELETE FROM t");
+    undo(&id, "t").assert(0, &[]);
+    node.run_ok(&["restore", "demo", "--before", &mistake(node, "SELECT 1"), "--yes"]);
+    await_current(node);
+    undo(&id, "t").assert(0, &[]);
+    assert_eq!(ids(node), Ok([1].into()));
 }
 
 #[test]
