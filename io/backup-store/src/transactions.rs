@@ -165,7 +165,7 @@ impl BackupReader {
         if let Some(earlier) = self.earlier_undo(history, committed.place, &undo)? {
             return Err(BackupError::Transaction(format!(
                 "transaction {} has already put back the rows that it deleted from {}. If they have been deleted \
-                 again, undo that deletion. With --table, only the named tables are changed",
+                 again, undo that deletion",
                 earlier.place,
                 earlier.summary.put_back.join(", ")
             )));

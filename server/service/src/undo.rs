@@ -4,13 +4,15 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quorate_backup_store::{Committed, History, format_time, wall_clock};
-use quorate_node::WallTime;
+use quorate_backup_store::{
+    BackupError, BackupReader, Committed, History, format_time, wall_clock,
+};
 use quorate_node::sql::application::{Application, Definitions, Feature};
 use quorate_node::sql::connection::{Connection, ConnectionError, Transport};
-use quorate_node::sql::{Rows, Statement, Value};
+use quorate_node::sql::{Consistency, Op, Reply, Rows, ShardId, Statement, Statements, Value};
+use quorate_node::{Index, WallTime};
 use quorate_sqlite::{RowCounts, Summary, TablePlan, Undo, UndoError, UndoOutcome};
 use serde::Serialize;
 use thiserror::Error;
@@ -18,6 +20,9 @@ use tokio::runtime::Handle;
 
 /// The time limit of one request. The commit replicates all rows.
 pub const TIMEOUT: Duration = Duration::from_secs(600);
+/// How long an undo waits for the backup to reach the live database, and how often it looks.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(120);
+const BACKUP_POLL: Duration = Duration::from_millis(500);
 /// The length of the period of a search that has no start.
 const PERIOD_MICROS: u64 = 3_600_000_000;
 
@@ -111,6 +116,56 @@ pub enum WriteError {
     Undo(#[from] UndoError),
     #[error(transparent)]
     Sql(#[from] ConnectionError),
+}
+
+/// The last commit of a live shard.
+#[derive(Clone, Copy, Debug)]
+pub struct LastCommit {
+    shard: Option<ShardId>,
+    index: Index,
+}
+
+impl LastCommit {
+    /// # Errors
+    /// The shard cannot be read.
+    pub async fn read(transport: &mut impl Transport) -> Result<Self, WriteError> {
+        let query = Statements::new(vec![Statement::new("SELECT 1")]);
+        let response = transport.send(Op::Read(Consistency::Linearizable), query).await;
+        if let Reply::Failed(error) = response.reply {
+            return Err(ConnectionError::Request(error).into());
+        }
+        let index = response.reply.applied_at().map(|it| it.index).unwrap_or_default();
+        Ok(Self { shard: response.shard, index })
+    }
+
+    /// Blocks until `history` has this commit, unless it is that of another log. Only then does it show the
+    /// transaction to undo, and every earlier undo of that. Calls `waiting` with the time that has passed.
+    ///
+    /// # Errors
+    /// The backup cannot be listed, or stays behind.
+    pub fn await_backup(
+        self,
+        reader: &BackupReader,
+        mut history: History,
+        mut waiting: impl FnMut(Duration),
+    ) -> Result<History, BackupError> {
+        let (started, log) = (Instant::now(), (history.timeline.cluster, history.timeline.log));
+        let is_live = self.shard.is_none_or(|it| (it.cluster, it.log) == log);
+        while is_live && history.last_index() < self.index {
+            if started.elapsed() > BACKUP_TIMEOUT {
+                return Err(BackupError::Transaction(format!(
+                    "the backup ends at LSN {} and the database at LSN {}, so an earlier undo cannot be ruled out. \
+                     `quorate status` shows why the backup is behind",
+                    history.last_index(),
+                    self.index
+                )));
+            }
+            waiting(started.elapsed());
+            std::thread::sleep(BACKUP_POLL);
+            history = reader.histories(vec![history.timeline])?.remove(0);
+        }
+        Ok(history)
+    }
 }
 
 /// Runs the `undo` of the transaction `id` in one transaction of the live database. Rolls that back unless it

@@ -1,15 +1,15 @@
 //! `quorate backups undo`: puts the rows that a transaction deleted or overwrote back into the live database.
 
+use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup_store::{BackupReader, Committed, History, format_time};
+use quorate_backup_store::{Committed, format_time};
 use quorate_client::{Client, Error};
-use quorate_node::Index;
 use quorate_node::backup::LogPlace;
 use quorate_node::sql::connection::{ConnectionError, Transport};
 use quorate_node::sql::{Op, Response, Statements, TransactionKey};
-use quorate_service::undo::{TIMEOUT, WriteError, write};
+use quorate_service::undo::{LastCommit, TIMEOUT, WriteError, write};
 use quorate_sqlite::{self as sqlite, TablePlan};
 
 use super::timeline::{Point, find_history};
@@ -24,8 +24,8 @@ use crate::output::{print, print_json, table};
 
 /// A refusal names at most this many rows.
 const CONFLICTS_SHOWN_MAX: usize = 20;
-/// How often the store is listed again for an entry that it lacks, once a second.
-const POLLS: u32 = 5;
+/// A longer wait for the backup is explained.
+const SILENT_WAIT: Duration = Duration::from_secs(5);
 
 /// Arguments of `quorate backups undo`.
 #[derive(Args, Debug)]
@@ -66,9 +66,18 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
     let client = runtime.block_on(connect(Some(database), &args.target))?.client.timeout(TIMEOUT);
     let history =
         find_history(&reader, (database, args.timeline.as_deref()), Point::Entry, dir.path())?;
-    let history = await_entry(&reader, history, place.index)?;
-    let (transaction, undo) = reader
-        .undo(&history, *place, (&args.table, args.remove_inserted), dir.path())
+    let last = runtime.block_on(LastCommit::read(&mut Link(client.clone())));
+    let (last, note) = (last.map_err(|error| failure(error, &client))?, Once::new());
+    let explain = |waited| {
+        if waited > SILENT_WAIT {
+            note.call_once(|| eprintln!("note: waiting for the backup to get the latest writes"));
+        }
+    };
+    let (transaction, undo) = last
+        .await_backup(&reader, history, explain)
+        .and_then(|history| {
+            reader.undo(&history, *place, (&args.table, args.remove_inserted), dir.path())
+        })
         .map_err(|error| {
             Failure::Refused(format!(
                 "cannot undo transaction {place} of {database}: {error}. Nothing was changed"
@@ -108,27 +117,6 @@ pub(super) fn run(args: &Undo) -> Result<(), Failure> {
         }
         (true, false) => print("no conflicts; nothing was changed\n"),
     }
-}
-
-/// Waits until the backup has the entry at `index`, which may have only just been committed.
-fn await_entry(
-    reader: &BackupReader,
-    mut history: History,
-    index: Index,
-) -> Result<History, Failure> {
-    let mut polls = 0..POLLS;
-    while history.last_index() < index {
-        if polls.next().is_none() {
-            return Err(Failure::Refused(format!(
-                "the backup ends at LSN {}, before LSN {index}; nothing was changed. `quorate status` shows whether it \
-                 is behind",
-                history.last_index()
-            )));
-        }
-        std::thread::sleep(Duration::from_secs(1));
-        history = reader.histories(vec![history.timeline])?.remove(0);
-    }
-    Ok(history)
 }
 
 fn format_plan(database: &str, transaction: &Committed, undo: &sqlite::Undo) -> String {

@@ -125,8 +125,7 @@ fn conflicts_are_named_and_triggers_do_not_run_again() {
     undo(&[&id, "--yes"]).assert(0, &[]);
     let counts = "SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM item), n FROM total";
     await_rows(&nodes, "demo", counts, &json!([[3, 2, 3]]), SETTLE_TIMEOUT);
-    // Which of two checks refuses depends on whether the backup has the first undo yet.
-    undo(&[&id, "--yes"]).assert(1, &["already", "othing was changed"]);
+    undo(&[&id, "--yes"]).assert(1, &["has already put back", "Nothing was changed"]);
 
     // The backup does not have this one yet.
     let sql = json!({ "sql": "INSERT INTO t VALUES (4, 0, 0)" });
@@ -134,7 +133,7 @@ fn conflicts_are_named_and_triggers_do_not_run_again() {
     let id = written["lsn"].to_string();
     undo(&[&id, "--yes"]).assert(1, &["--remove-inserted"]);
     undo(&[&id, "--yes", "--remove-inserted"]).assert(0, &[]);
-    undo(&["99999.1", "--yes"]).assert(1, &["the backup ends at LSN"]);
+    undo(&["99999.1", "--yes"]).assert(1, &["no such transaction"]);
     let reset = "DELETE FROM serial; DELETE FROM sqlite_sequence";
     let serial = [
         "CREATE TABLE serial (id INTEGER PRIMARY KEY AUTOINCREMENT)",
@@ -178,10 +177,10 @@ fn second_undo_is_refused_although_the_rows_have_changed_and_moved() {
         node.run_ok(&["sql", "demo", &insert("(1, 7), (2, 0)")]);
         mistake(node, &format!("UPDATE {table} SET {key} = {key} + 10"));
         undo(&id, table).assert(0, &[]);
-        let first = mistake(node, "SELECT 1");
+        // The backup is unlikely to have the first undo when the second begins.
         let moved = format!("UPDATE {table} SET v = 9, {key} = {key} + 100 WHERE {key} < 10");
         node.run_ok(&["sql", "demo", &moved]);
-        undo(&id, table).assert(1, &[&format!("transaction {first} has already put back"), table]);
+        undo(&id, table).assert(1, &["has already put back", table]);
         let count = format!("SELECT count(*) FROM {table}");
         await_rows(&nodes, "demo", &count, &json!([[4]]), SETTLE_TIMEOUT);
     }

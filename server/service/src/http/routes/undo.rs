@@ -23,7 +23,7 @@ use super::sql::{ShardParam, shard_error_response};
 use crate::auth::Principal;
 use crate::gateway::Backend;
 use crate::http::App;
-use crate::undo::{self, Search, TransactionView, UndoView, WriteError};
+use crate::undo::{self, LastCommit, Search, TransactionView, UndoView, WriteError};
 use crate::web::ApiError;
 use crate::web::body::JsonBody;
 
@@ -97,22 +97,25 @@ pub(crate) async fn undo(
     let place: LogPlace = id.parse().map_err(ApiError::invalid)?;
     let detail = json!({ "database": database, "shard": shard, "id": place.to_string(), "dry_run": dry_run });
     app.auth.audit.action(&principal, "undo requested", detail);
+    let failure = |error| match error {
+        WriteError::Sql(ConnectionError::Request(error)) => shard_error_response(&app, &error),
+        error => ApiError::conflict(error).into_response(),
+    };
     let turn: SemaphorePermit<'static> = TURN.acquire().await.map_err(unavailable)?;
+    let mut live =
+        LiveShard { backend: Backend::Node(app.node.clone(), principal), database, shard };
+    let last = LastCommit::read(&mut live).await.map_err(failure)?;
     let plan = move |reader: &BackupReader, history: &History| {
+        let history = &last.await_backup(reader, history.clone(), drop)?;
         let dir = private_directory(&scratch_directory()).map_err(unavailable)?;
         let (_, plan) = reader.undo(history, place, (&tables, remove_inserted), dir.path())?;
         Ok((plan, dir, turn))
     };
     let (plan, _dir, _turn) =
-        read_backup(&app, (&database, shard.as_deref()), identity, plan).await?;
-    let shard = LiveShard { backend: Backend::Node(app.node.clone(), principal), database, shard };
-    match undo::write((place.to_string(), plan), !dry_run, shard).await {
-        Ok((view, _)) => Ok(Json(view)),
-        Err(WriteError::Sql(ConnectionError::Request(error))) => {
-            Err(shard_error_response(&app, &error))
-        }
-        Err(error) => Err(ApiError::conflict(error).into_response()),
-    }
+        read_backup(&app, (&live.database, live.shard.as_deref()), identity, plan).await?;
+    let (view, _) =
+        undo::write((place.to_string(), plan), !dry_run, live).await.map_err(failure)?;
+    Ok(Json(view))
 }
 
 /// Runs `read` on a thread that may block, with the backup of a live shard.
