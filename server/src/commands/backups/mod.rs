@@ -135,6 +135,9 @@ fn location_at(target: &Target) -> Result<String, Failure> {
     match locations.as_slice() {
         // A relative path means something else in this process.
         [only] if only.starts_with('/') || only.contains("://") => Ok((*only).to_owned()),
+        [] => Err(Failure::usage(
+            "no node has a continuous backup; start every node with --backup-to URL, or pass --from URL",
+        )),
         _ => Err(Failure::usage(
             "the servers share no absolute --backup-to location; pass --from URL",
         )),
