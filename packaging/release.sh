@@ -64,7 +64,12 @@ step_lint() {
 
 step_advisories() { cargo deny --locked check advisories; }
 
-step_crates() { CARGO_PROFILE_DEV_DEBUG=false cargo package --workspace --locked; }
+step_crates() {
+    # Cargo takes a package to be immutable, so it would reuse what an earlier run has unpacked and built.
+    rm -rf "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/quorate*-"$version"
+    cargo clean --quiet --locked --workspace --profile dev
+    CARGO_PROFILE_DEV_DEBUG=false cargo package --workspace --locked
+}
 
 # compile STAGE SQLITE_CFLAGS [CARGO_FLAG...]
 compile() {
