@@ -13,7 +13,7 @@ use crate::api_client::Client;
 use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::status::{Parts, Screen, render, servers};
-use crate::output::{print, print_json};
+use crate::output::{print, print_json, terminal};
 
 /// ANSI sequence that clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\x1b[2J\x1b[H";
@@ -165,7 +165,7 @@ fn show(view: &StatusView, args: &Status, watching: bool) -> Result<(), Failure>
         return print_json(view);
     }
     let colors = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let screen = Screen { width: comfy_table::Table::new().width().map(usize::from), colors };
+    let screen = Screen { width: terminal::width().map(usize::from), colors };
     let mut view = view.clone();
     if args.target.url().is_none() {
         let directory = shell_quote(&args.target.data_dir());

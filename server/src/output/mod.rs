@@ -15,10 +15,18 @@ use crate::exit::Failure;
 pub(crate) const TABLE_ROWS_MAX: usize = quorate_service::hrana::BATCH_ROWS_MAX;
 
 /// A borderless table that adapts to the width of the terminal.
-pub(crate) fn table(headings: &[impl AsRef<str>]) -> Table {
+fn borderless_table() -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_content_arrangement(ContentArrangement::Dynamic);
+    if terminal::width().is_some() {
+        table.set_content_arrangement(ContentArrangement::Dynamic);
+    }
+    table
+}
+
+/// A [`borderless_table`] with plain headings.
+pub(crate) fn table(headings: &[impl AsRef<str>]) -> Table {
+    let mut table = borderless_table();
     table.set_header(headings.iter().map(AsRef::as_ref));
     table
 }

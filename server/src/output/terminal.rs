@@ -32,6 +32,12 @@ pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
+/// The width of the terminal on standard output, if it is known. A serial console, or a
+/// pseudo-terminal whose size was never set, reports a width of zero.
+pub(crate) fn width() -> Option<u16> {
+    comfy_table::Table::new().width().filter(|width| *width > 0)
+}
+
 /// Builds a runtime with one worker thread, so that a client keeps running while the command waits
 /// for input.
 ///

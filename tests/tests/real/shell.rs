@@ -242,6 +242,18 @@ fn long_results_go_to_the_pager_and_an_interrupted_query_has_no_effect() {
 }
 
 #[test]
+fn tables_are_not_wrapped_in_a_terminal_without_a_size() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let select = ["sql", "demo", "SELECT 'two words' AS phrase"];
+    for (args, expected) in [(&select[..], "two words"), (&["status"], "NODE ADDRESS")] {
+        let mut terminal = Pty::start(nodes[0].command(args), (0, 0));
+        assert!(terminal.wait_for_exit().success(), "{}", terminal.output());
+        assert!(terminal.output().contains(expected), "{}", terminal.output());
+    }
+}
+
+#[test]
 fn schema_and_plans_are_shown_without_their_internals() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);

@@ -8,7 +8,7 @@ mod tests;
 
 use std::fmt::Write;
 
-use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
+use comfy_table::{Attribute, Cell, Color, Table};
 use quorate_node::configuration::{Registration, Role};
 use quorate_service::api::problems::all_problems;
 use quorate_service::api::summary::Summary;
@@ -104,8 +104,7 @@ fn quorum(view: &StatusView) -> String {
 type Column<'a> = (&'a str, bool, &'a dyn Fn(&ServerView) -> Cell);
 
 pub(crate) fn servers(view: &StatusView, with_internals: bool, colors: bool) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+    let mut table = super::borderless_table();
     if !colors {
         table.force_no_tty();
     }
